@@ -12,6 +12,7 @@ from collections.abc import Collection, Mapping, Sequence
 from ddiloco import _shipped
 from ddiloco.config.schema import did_you_mean
 
+from ._ablations import arms
 from ._classes import is_instance
 from .study import Labels, Run, Study
 
@@ -53,6 +54,11 @@ def load(name: str) -> tuple[Study, str]:
   file, colon, variant = os.fspath(study.config).partition(":")
   if (path.parent / file).is_file():
     study = study._replace(config=f"{path.parent / file}{colon}{variant}")
+  if arms.are_given(study):
+    try:
+      study = arms.complete(study)
+    except ValueError as error:
+      raise ValueError(f"{name}: {error}") from error
   return study, (module.__doc__ or "").strip() or path.stem
 
 

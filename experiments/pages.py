@@ -28,7 +28,7 @@ from . import (
   _settings,
   _study_file,
 )
-from ._ablations import findings, machines
+from ._ablations import caveats, findings, machines
 from ._classes import is_instance
 from ._paper import effects
 from ._points import Point as Point
@@ -58,7 +58,7 @@ _GUIDE = (
   "symbols, the columns and the hardware.\n"
 )
 _LARGE_GAP = 900  # percent
-TOO_SHORT = "too short to tell"
+TOO_SHORT = caveats.TOO_SHORT
 QUICK_NOTE = (
   "**These are quick runs, with one seed, no tuning and mostly 200,000 "
   "tokens.** "
@@ -313,10 +313,12 @@ def _verdict(results: Results | None, claim: Claim) -> tuple[str, str]:
   measured, state, mean = assess(results, claim)
   if state == HOLDS and effects.falls_short(claim, mean):
     state = f"{state} {effects.IN_DIRECTION}"
-  if measured and results.get("quick"):
+  caveat = measured and results.get(caveats.KEY, {}).get(claim.text)
+  if caveat == TOO_SHORT or (measured and results.get("quick")):
     state = TOO_SHORT
-  elif _is_late(results, claim):
-    state = f"{state} ({_LATE})"
+  else:
+    notes = filter(None, (caveat, _is_late(results, claim) and _LATE))
+    state += "".join(f" ({note})" for note in notes)
   if others := _claim_differences(results, claim):
     state = f"{state}; {_UNEQUAL}: {others}"
   return measured, state
@@ -638,7 +640,8 @@ def _draw_effects(study: Study, results: Results) -> str:
     return gap_percent(*losses)[:3]
 
   claims = [x for x in study.claims if is_instance(x, effects.Effect)]
-  return effects.draw([(x, measure(x)) for x in claims]) if claims else ""
+  rows = [(x, measure(x)) for x in claims]
+  return effects.draw(rows, results.get(caveats.KEY)) if rows else ""
 
 
 def timelines(results: Results) -> str:

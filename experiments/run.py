@@ -6,11 +6,11 @@ r"""Runs a study: a grid of simulated runs that tests claims about the method.
   ddiloco study path/to/mine.py --output=runs/mine [--only=AXIS=LABEL]
   ddiloco study paper --output=runs/paper [--quick]
   ddiloco study ablations --config=mine.py --output=runs/mine \
-    [--config.model.layers=4]
+    [--config.model.layers=4] [--tune]
 
 `paper` repeats the paper's tables and figures, and writes an index of them.
 With `--config`, `ablations` takes that config's model, corpus, batch and
-learning rates.
+learning rates. So does a file that adds arms to the ablations.
 
 If it is interrupted or runs fail, the same command continues. The study's page
 is updated after each run. `--publish` also writes the results to
@@ -58,7 +58,7 @@ from . import (
   pages,
   study,
 )
-from ._ablations import own_config
+from ._ablations import arms, own_config, tuning
 from ._jobs import outputs, running
 from ._output import places
 from ._paper import index, items
@@ -98,6 +98,9 @@ ONLY = flags.DEFINE_multi_string(
 )
 QUICK = flags.DEFINE_bool(
   "quick", False, "For `paper` and its studies: one seed and a small budget."
+)
+_TUNE = flags.DEFINE_bool(
+  "tune", False, "For the ablations and your arms: first tune their rates."
 )
 EXTEND = flags.DEFINE_bool(
   "extend", False, "Keep the published runs, also those of earlier releases."
@@ -155,10 +158,10 @@ def run(name: str) -> None:
     if name == _PAPER:
       _run_paper(output)
       return
-    failures = _run_study(name, output)
+    ended = _run_study(name, output)
     page = output.folder / f"{_study_file.short_name(name)}.md"
     print(page.read_text("utf-8"))
-  _failures.check(failures)
+  _failures.check(*ended)
 
 
 def _run_paper(output: places.Output) -> None:
@@ -179,7 +182,7 @@ def _run_paper(output: places.Output) -> None:
         index.write(folder)
         progress = f"Study {i} of {len(items.STUDIES)}: {name}"
         print(progress, file=sys.stderr, flush=True)
-        ended.append(_run_study(name, output))
+        ended += _run_study(name, output)
     finally:
       index.write(folder)
     output.save()
@@ -222,13 +225,20 @@ def _make_folder(folder: pathlib.Path) -> pathlib.Path:
   return folder
 
 
-def _run_study(name: str, output: places.Output) -> _failures.Failures:
-  of, _ = pages.load(name)
+def _run_study(name: str, output: places.Output) -> list[_failures.Failures]:
+  of, docstring = pages.load(name)
   if QUICK.value:
     of = _shorten(name, of)
+  if FIRST_SEED.value is not None:
+    of = of._replace(first_seed=FIRST_SEED.value)
   about: dict[str, Any] = {}
-  if _config_flags:
-    of, about = _adapt_ablations(of)
+  ended: list[_failures.Failures] = []
+  if _has_own_settings() or arms.are_given(of):
+    made = _adapt_ablations(name, of)
+    if _TUNE.value:
+      made = _tune(name, made, output, ended)
+    print(made.summarize(), file=sys.stderr)
+    of, about = made.study, made.record(docstring if arms.are_given(of) else "")
   if of.commit:
     raise ValueError(
       f"{name} needs code that was deleted since. To run it all the "
@@ -240,8 +250,6 @@ def _run_study(name: str, output: places.Output) -> _failures.Failures:
     )
   if of.live and _RAY.value:
     print(f"{name} runs on this machine, not on Ray.", file=sys.stderr)
-  if FIRST_SEED.value is not None:
-    of = of._replace(first_seed=FIRST_SEED.value)
   if _study_file.is_path(name) and not of.live:
     _study_file.check_labels(of, study.runs(of, of.tokens, 1), pages._COLUMNS)
   wanted = [] if of.live else _plan(of)
@@ -250,14 +258,14 @@ def _run_study(name: str, output: places.Output) -> _failures.Failures:
   earlier = _keep_published(name, of, wanted)
   folder = _make_folder(output.folder)
   with _locked(folder, _study_file.short_name(name)):
-    return _run_in(output, name, of, wanted, about, earlier)
+    return [*ended, _run_in(output, name, of, wanted, about, earlier)]
 
 
 def _keep_published(
   name: str, of: study.Study, wanted: list[study.Run]
 ) -> _kept_runs.Kept:
   """With --extend, the study's published runs that stay in its results."""
-  if not EXTEND.value or QUICK.value or _config_flags:
+  if not EXTEND.value or QUICK.value or _has_own_settings():
     return _kept_runs.Kept()
   results = pages.published(name)
   obstacle = _kept_runs.find_obstacle(of, results)
@@ -280,8 +288,19 @@ def _keep_published(
   return dataclasses.replace(earlier, planned=planned)
 
 
-def _adapt_ablations(of: study.Study) -> tuple[study.Study, dict[str, Any]]:
-  """The ablations for --config, and what their results say about them."""
+def _has_own_settings() -> bool:
+  """Whether flags make the ablations differ from the published ones."""
+  return bool(_config_flags) or _TUNE.value
+
+
+def _adapt_ablations(name: str, of: study.Study) -> own_config.Ablations:
+  """The ablations for --config, or those that a file's arms need."""
+  if _study_file.is_path(name) and not arms.are_given(of):
+    raise ValueError(
+      f"--config and --tune are for arms of the ablations, but no run of "
+      f"{name} has the key {arms.KEY!r}. Set `config` or `tuned` in the file "
+      "instead."
+    )
   budgets = _read_budgets()
   if len(budgets) > 1:
     raise ValueError("with --config, --tokens takes one budget.")
@@ -289,13 +308,40 @@ def _adapt_ablations(of: study.Study) -> tuple[study.Study, dict[str, Any]]:
     made = own_config.make(of, _config_flags, sum(budgets))
   except study._BAD_KEYS as error:
     raise ValueError(str(error)) from error
-  print(made.summary, file=sys.stderr)
-  for name, reason in made.left_out.items():
-    if f"run={name}" in ONLY.value:
-      raise ValueError(f'the run "{name}" cannot apply. {reason}')
-    print(f'"{name}" is left out. {reason}', file=sys.stderr)
-  about = {"description": made.description, "left_out": made.left_out}
-  return made.study, about
+  for left_out, reason in made.left_out.items():
+    if f"run={left_out}" in ONLY.value:
+      raise ValueError(f'the run "{left_out}" cannot apply. {reason}')
+    print(f'"{left_out}" is left out. {reason}', file=sys.stderr)
+  return made
+
+
+def _tune(
+  name: str,
+  made: own_config.Ablations,
+  output: places.Output,
+  ended: list[_failures.Failures],
+) -> own_config.Ablations:
+  """Tunes the rates of the wanted runs, and adds its failures to `ended`."""
+  of, wanted = made.study, _plan(made.study)
+  _study_file.check_labels(of, wanted, pages._COLUMNS)
+  seed = tuning.choose_seed({run.seed for run in wanted})
+  if ONLY.value:
+    _, wanted = _select(of, wanted, output.folder)
+
+  def measure(stage: study.Study) -> dict[str, Any]:
+    print(f"Tuning {', '.join(stage.grid['run'])}.", file=sys.stderr)
+    planned, runs = study.runs(stage, stage.tokens, 1), []
+    ended.append(failures := _failures.Failures(planned, output.folder))
+    none = _kept_runs.Kept()
+    progress = _simulate(name, stage, planned, output, none, failures)
+    with contextlib.closing(progress):
+      for so_far in progress:
+        runs = so_far
+        output.save(may_wait=True)
+    return {"runs": runs, **failures.record()}
+
+  with _locked(_make_folder(output.folder), _study_file.short_name(name)):
+    return made.tune((run.labels["run"] for run in wanted), seed, measure)
 
 
 def _select(
@@ -403,7 +449,7 @@ def _command(name: str) -> str:
   """The command that repeats this study."""
   output = f"--output=runs/{_study_file.short_name(name)}"
   command = ["ddiloco", "study", name, *_config_flags, output]
-  command += ["--quick"] * QUICK.value
+  command += ["--quick"] * QUICK.value + ["--tune"] * _TUNE.value
   command += [f"--seeds={SEEDS.value}"] if SEEDS.value else []
   if FIRST_SEED.value is not None:
     command.append(f"--first_seed={FIRST_SEED.value}")
@@ -486,7 +532,7 @@ def _explain_extend(
   """Says why published runs will be repeated, if none of them can be kept."""
   results = pages.published(name)
   if not (
-    QUICK.value or _config_flags or _kept_runs.find_obstacle(of, results)
+    QUICK.value or _has_own_settings() or _kept_runs.find_obstacle(of, results)
   ):
     return
   published, reusable = (results or {}).get("runs", ()), _reusable()
@@ -654,7 +700,9 @@ def _simulate(
 ) -> _Progress:
   """All wanted runs so far, after each and at the end."""
   folder, measured = output.folder, earlier.index(wanted) | _reusable()
-  subfolder = _subfolder(folder, _study_file.short_name(name))
+  # Tuned runs have the names of untuned ones, which may be there already.
+  suffix = "-tuned" if _TUNE.value else ""
+  subfolder = _subfolder(folder, _study_file.short_name(name) + suffix)
   if EXTEND.value:
     _explain_extend(name, of, wanted)
   _count_runs(of, wanted, measured.keys() | study._made(folder).keys())
@@ -717,7 +765,7 @@ def main(argv: list[str]) -> None:
     named = [x for x in argv[1:] if x in (*pages.names(), _PAPER)]
     print("\n".join(map(_describe, named)) or overview())
     return
-  is_own = bool(_config_flags) or any(map(_study_file.is_path, argv[1:]))
+  is_own = _has_own_settings() or any(map(_study_file.is_path, argv[1:]))
 
   def leave(message: str, code: Exit) -> NoReturn:
     if not is_own:
@@ -761,11 +809,12 @@ def _usage_problem(names: list[str]) -> str:
       "--publish needs the whole study. Leave out --quick. Leave out --only, "
       "or add --extend to keep the other published runs."
     )
-  if _config_flags and (names != ["ablations"] or PUBLISH.value or QUICK.value):
+  is_adaptable = names == ["ablations"] or any(map(_study_file.is_path, names))
+  if _has_own_settings() and (not is_adaptable or PUBLISH.value or QUICK.value):
     return (
-      "--config is for the study `ablations`, without --publish or --quick. "
-      "Write overrides as --config.KEY=VALUE. For other studies, set `config` "
-      "in a study's file."
+      "--config is for the study `ablations` and your arms of it, without "
+      "--publish or --quick, and so is --tune. Write overrides as "
+      "--config.KEY=VALUE. For other studies, set `config` in a study's file."
     )
   if len(names) > 1 or not (names or PUBLISH.value):
     return "name one study, or a study's file; --list shows them all"

@@ -132,6 +132,8 @@ class Study(NamedTuple):
   The value of a key may be a function of the seed. These keys have a special
   meaning in a study:
 
+  - `ablation`: The run of the study `ablations` from which this one starts. It
+    makes the file's runs arms of that study, with its `--config` and `--tune`.
   - `variant`: What follows the colon of the config's name, such as
     `data_parallel`.
   - `learners.count`: It also gives each learner a data shard, and 32 // count

@@ -2,5 +2,6 @@
 
 `base_run` reads a config, and `runs` derives every run from it. `findings` has
 the claims about them, and `machines` compares them with smaller data-parallel
-jobs. `own_config` makes the study and its description for a user's config.
+jobs. `own_config` makes the study for a user's config, with their `arms` and
+the `tuning` of its `rates`. `description` and `caveats` are for its page.
 """

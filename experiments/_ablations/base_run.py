@@ -18,6 +18,7 @@ Keys = dict[str, object]
 
 OUR_CONFIG = os.path.join(os.path.dirname(__file__), "config.py")
 LEARNERS = 8
+FIRST_SEED = 50
 TOKENS_PER_PARAMETER = 13
 PAPER_VARIANT, DATA_PARALLEL_VARIANT = "paper", "data_parallel"
 # The paper publishes neither. These come from the study `ablations_tuning`.
@@ -90,6 +91,15 @@ class BaseRun:
       if source is _sources.Source.USER and key != "options"
       if not key.startswith(_TAKEN + _CONVERTED)
     ]
+
+  def list_borrowed(self) -> list[str]:
+    """Names those values of the paper's outer step that the config leaves."""
+    rates, borrowed = self.rates, []
+    if rates.outer == _OUTER_RATE:
+      borrowed.append(f"outer rate {rates.outer:g}")
+    if rates.outer_momentum == _OUTER_MOMENTUM:
+      borrowed.append(f"outer momentum {rates.outer_momentum:g}")
+    return borrowed
 
   @property
   def batch(self) -> int:

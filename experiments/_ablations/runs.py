@@ -195,8 +195,11 @@ def _list_failures_and_quorums(methods: Methods) -> Runs:
     "model.hidden": hidden,
     "model.shared_hidden": config.model.hidden - 2 * hidden,
   }
-  # Microbatches would change the loss that balances the experts.
-  whole_batch = {"learners.microbatches": config.learners.microbatches[:1]}
+  # Microbatches change the loss that balances the experts, so a small batch
+  # stays whole. A large one is divided as it is among the learners.
+  whole_batch: Keys = {}
+  if methods.base.step_tokens <= _USUAL_STEP_TOKENS:
+    whole_batch["learners.microbatches"] = config.learners.microbatches[:1]
   no_experts = _require_random_start(config) or _require_dense_model(config)
   unequal = {
     **methods.paper,

@@ -60,10 +60,14 @@ def contrast(
   )
 
 
-def draw(rows: Sequence[tuple[Effect, Sequence[float] | str]]) -> str:
+def draw(
+  rows: Sequence[tuple[Effect, Sequence[float] | str]],
+  caveats: Mapping[str, str] | None = None,
+) -> str:
   """Plots each effect's mean, low end and high end, or says why it has none.
 
-  The axis is linear near zero and logarithmic beyond 1%.
+  The axis is linear near zero and logarithmic beyond 1%. `caveats` are by the
+  effects' texts.
   """
   values = [x for _, span in rows if not isinstance(span, str) for x in span]
   low, high = min([-1.0, *values]), max([1.0, *values])
@@ -85,10 +89,17 @@ def draw(rows: Sequence[tuple[Effect, Sequence[float] | str]]) -> str:
     marks += _write_texts(effect, span, y)
     if not isinstance(span, str):
       mean, left, right = map(place, span)
+      caveat = html.escape((caveats or {}).get(effect.text, ""))
+      color = "#D55E00" if caveat else "#0072B2"
       marks.append(
-        f'<path d="M{left} {y}H{right}" stroke="#0072B2" stroke-width="2"/>'
-        f'<circle cx="{mean}" cy="{y}" r="3.5" fill="#0072B2"/>'
+        f'<path d="M{left} {y}H{right}" stroke="{color}" stroke-width="2"/>'
+        f'<circle cx="{mean}" cy="{y}" r="3.5" fill="{color}"/>'
       )
+      if caveat:
+        marks.append(
+          f'<text x="714" y="{y + 15}" text-anchor="end" font-size="10" '
+          f'fill="{color}">{caveat}</text>'
+        )
   return _line_charts.wrap(marks, bottom + 4)
 
 

@@ -70,7 +70,7 @@ For one ablation, add `--seeds=1 --only=run=base --only='run=4 bits'`.
 
 import dataclasses
 
-from .._ablations import findings, runs
+from .._ablations import base_run, findings, runs
 from ..study import Study
 from ._base_run import METHODS
 from ._paper import QUICK_TOKENS
@@ -78,7 +78,10 @@ from ._paper import QUICK_TOKENS
 
 def _make_study(methods: runs.Methods) -> Study:
   return runs.make_study(methods, runs.list_runs(methods))._replace(
-    paper="Tables 2 to 12", claims=findings.EFFECTS, seeds=6, first_seed=50
+    paper="Tables 2 to 12",
+    claims=findings.EFFECTS,
+    seeds=6,
+    first_seed=base_run.FIRST_SEED,
   )
 
 

@@ -89,7 +89,9 @@ def test_every_run_follows_from_the_config(mine):
   base, baseline = configs["base"], configs["DP"]
   parameters = models.count_parameters(base)
   assert base.stop.tokens == 13 * parameters
-  assert f"The model has {parameters:,} parameters, in 4 layers" in made.summary
+  assert (
+    f"The model has {parameters:,} parameters, in 4 layers" in made.summarize()
+  )
   for name, config in configs.items():
     assert config.model.width == 16 and config.data.path.endswith("texts"), name
     assert config.inner.decay == config.stop.tokens
@@ -102,14 +104,14 @@ def test_every_run_follows_from_the_config(mine):
     0.01,
     0.03,
   )
-  assert "with the variant `paper`" in made.summary
+  assert "with the variant `paper`" in made.summarize()
   assert configs["by layer"].sync.num_fragments == 5
   experts = configs["DP, experts"].model
   assert 2 * experts.hidden + experts.shared_hidden == 50
 
   # The config's merge rule would make these two the same.
   assert (base.merge.rule, configs["average"].merge.rule) == ("rda", "average")
-  assert "It does not use the config's `merge.rule`." in made.summary
+  assert "It does not use the config's `merge.rule`." in made.summarize()
 
 
 def test_failures_and_joins_fall_within_the_run(mine):
