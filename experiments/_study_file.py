@@ -134,11 +134,15 @@ def check_labels(
   study: Study, runs: Sequence[Run], measures: Collection[str]
 ) -> None:
   """Raises `ValueError` unless the claims and baseline are about these runs."""
-  for name, count in collections.Counter(run.name for run in runs).items():
+  folders = [run.name for run in runs]
+  ignored = "spaces, slashes and hyphens"
+  if sys.platform == "darwin":  # Its file names ignore case.
+    folders, ignored = [x.casefold() for x in folders], f"case, {ignored}"
+  for name, count in collections.Counter(folders).items():
     if count > 1:
       raise ValueError(
         f"{count} runs would be kept in the folder {name}. Give them labels "
-        "that differ in more than spaces, slashes and hyphens."
+        f"that differ in more than {ignored}."
       )
   check_selects("the baseline", study.baseline, runs)
   for claim in study.claims:
