@@ -220,7 +220,7 @@ test-s3: $(STAMP) $(SEAWEEDFS)/bin/weed
 	  $(ONE_BY_ONE) -k "s3 and not slow_link and not in_memory" \
 	  tests/live/exchange_test.py tests/live/store_check_test.py \
 	  tests/live/store/bulk_test.py tests/live/store/large_s3_test.py \
-	  tests/live/store/two_machines_test.py \
+	  tests/live/store/two_machines_test.py tests/experiments/jobs/bucket_test.py \
 	  tests/live/store/servers_test.py tests/live/store/other_stores_test.py \
 	  $(ARGS)
 
