@@ -62,7 +62,7 @@ class Trainer(NamedTuple):
 
 
 def _abstract_state(
-  params: dict[str, Any], moments: Any, mesh: Mesh, rounding_format: int
+  params: dict[str, Any], moments: Any, mesh: Mesh, inner: InnerConfig
 ) -> tuple[State, Any]:
   """The state's shapes with shardings, and each moment's parameter index.
 
@@ -75,7 +75,7 @@ def _abstract_state(
     if owner >= 0:
       where = shardings[owner]
     else:
-      where = choose_sharding(x.shape, mesh, rounding_format)
+      where = choose_sharding(x.shape, mesh, inner.rounding_format)
     return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=where)
 
   return State(params, jax.tree.map(place, moments, owner_of)), owner_of
@@ -343,9 +343,7 @@ def make_trainer(
     return skipping.join_state(optimizer.init(trained), history)
 
   moments = jax.eval_shape(initial_inner, like)
-  abstract, owner_of = _abstract_state(
-    params, moments, mesh, inner.rounding_format
-  )
+  abstract, owner_of = _abstract_state(params, moments, mesh, inner)
   state_sharding = jax.tree.map(lambda x: x.sharding, abstract)
   replicated = NamedSharding(mesh, PartitionSpec())
   rows = NamedSharding(mesh, PartitionSpec(batch_axes(mesh)))
