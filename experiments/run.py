@@ -664,7 +664,10 @@ def _count_runs(
 
 
 def _check_needs(
-  wanted: list[study.Run], finished: set[tuple[str, int]], folder: pathlib.Path
+  of: study.Study,
+  wanted: list[study.Run],
+  finished: set[tuple[str, int]],
+  folder: pathlib.Path,
 ) -> None:
   """Opens the data of the missing runs, and says how much disk they need."""
   distinct: dict[tuple[str, int], study.Run] = {}
@@ -677,6 +680,8 @@ def _check_needs(
     return
   passes = _corpora.check(given, is_remote=bool(_RAY.value))
   disk = _disk.describe(given, folder, is_moved=places.is_bucket(OUTPUT.value))
+  if of.tuned:
+    disk += " The search will skip some of these runs."
   for line in filter(None, (disk, _corpora.warn_of_repeats(passes))):
     print(line, file=sys.stderr, flush=True)
 
@@ -706,7 +711,7 @@ def _simulate(
   if EXTEND.value:
     _explain_extend(name, of, wanted)
   _count_runs(of, wanted, measured.keys() | study._made(folder).keys())
-  _check_needs(wanted, measured.keys() | study._made(folder).keys(), folder)
+  _check_needs(of, wanted, measured.keys() | study._made(folder).keys(), folder)
 
   def so_far() -> list[Kept]:
     return [

@@ -258,10 +258,10 @@ def test_the_command_tunes_in_a_folder_with_untuned_runs(folder):
 
   run_study(folder, line)
   (untuned,) = read_results()["runs"]
-  run_study(folder, f"{line} --tune")
+  assert "Using 1 job" in run_study(folder, f"{line} --tune")
   results = read_results()
   (tuned,) = results["runs"]
   assert tuned["seed"] == 50 and tuned["loss"] < 0.95 * untuned["loss"]
   assert "--tune" in results["command"]
   assert "tuned on seed 9" in (folder / "out/ablations.md").read_text()
-  assert "to do" not in run_study(folder, f"{line} --tune")
+  assert "Using 1 job" not in run_study(folder, f"{line} --tune")
