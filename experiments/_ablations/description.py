@@ -60,8 +60,8 @@ def describe_untuned_rates(base: BaseRun) -> str:
     'half of the rate of "DP" on fewer machines',
   ]
   sentences.append(
-    "These values were tuned on our model of 0.27 M parameters, and not on "
-    f"yours: {'; '.join(borrowed)}. **A verdict that is marked "
+    "These values were tuned on our model, and not on yours: "
+    f"{'; '.join(borrowed)}. **A verdict that is marked "
     f'"{caveats.UNTUNED}" may change its sign with other rates.** `--tune` '
     "tunes them first."
   )

@@ -111,7 +111,7 @@ def test_every_run_follows_from_the_config(mine):
 
   # The config's merge rule would make these two the same.
   assert (base.merge.rule, configs["average"].merge.rule) == ("rda", "average")
-  assert "It does not use the config's `merge.rule`." in made.summarize()
+  assert "does not use the config's `merge.rule`." in made.summarize()
 
 
 def test_failures_and_joins_fall_within_the_run(mine):
