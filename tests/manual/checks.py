@@ -2,6 +2,7 @@
 
 import re
 import signal
+import time
 
 import pytest
 
@@ -44,7 +45,9 @@ def find_tokens(workdir, more):
 
 def wait_for_snapshot(session):
   def is_listed():
-    session.run("ddiloco restore --workdir=runs/a", Exit.OK, Exit.USER_ERROR)
+    time.sleep(1)
+    command = "ddiloco restore --workdir=runs/long"
+    session.run(command, Exit.OK, Exit.USER_ERROR)
     return _SNAPSHOT.search(session.output)
 
   session.background[-1].wait_for("snapshot", is_listed)
@@ -52,7 +55,7 @@ def wait_for_snapshot(session):
 
 def find_end_of_cooldown(session):
   """The tokens of the branch's snapshot, and 2,000 more."""
-  listed = session.start("ddiloco restore --workdir=runs/a").finish()
+  listed = session.start("ddiloco restore --workdir=runs/long").finish()
   return int(_SNAPSHOT.search(listed)[2].replace(",", "")) + 2000
 
 
@@ -112,6 +115,11 @@ def check_export(session):
   summary = session.read_json("runs/second/summary.json")
   assert about["round"] == summary["rounds"]
   session.execute(f"assert params.keys() == {set(about['tensors'])}")
+
+
+def check_chaos(session):
+  result = session.read_json("chaos.json")
+  assert result["faults"] and not result["violations"]
 
 
 def check_final_losses(session):
