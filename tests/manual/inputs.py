@@ -34,9 +34,9 @@ import ddiloco, keras, numpy as np
 place, learner = "runs/keras", 0
 model = keras.Sequential([keras.Input((8,)), keras.layers.Dense(8)])
 model.compile("sgd", "mse")
-data = ((x, x) for x in iter(lambda: np.random.normal(size=(16, 8)), None))
+data = ((x, x) for x in np.random.normal(size=(10_000, 16, 8)))
 {}
-print("merged", ddiloco.load_params(place) is not None)
+print("stopped", model.stop_training)
 """
 
 

@@ -9,6 +9,7 @@ from tests.manual import checks, inputs
 from tests.manual.sizes import (
   ALONE,
   BATCHES,
+  BRIEF,
   ENDLESS,
   FIRST_RUN,
   ONE_LAYER,
@@ -217,7 +218,7 @@ STEPS["docs/how-to/own-loop.md"] = [
     "ddiloco.keras",
     numbers={"10**6": 1000},
     within=inputs.KERAS_MODEL,
-    prints="merged True",
+    prints="stopped True",
   ),
   Elsewhere("lightning", f"{TORCH}lightning_callback_with_spawned_workers"),
   Elsewhere(
@@ -232,8 +233,8 @@ STEPS["docs/how-to/own-model.md"] = [
     "tests/frameworks/notebook_test.py"
     "::test_the_manuals_comparison_runs_in_a_cell_and_shows_its_plot",
   ),
-  train("runs/small", ALONE, numbers={"6": 1}),
-  train("runs/moe", ALONE + keys("learners.batch_size=4 learners.slowdown=2")),
+  train("runs/small", BATCHES + BRIEF + ONE + keys("model.width=16"), numbers={"6": 1}),
+  train("runs/moe", ALONE + keys("learners.batch_size=4")),
   Save("class Program", "my_model.py"),
   Run("runs/linear", prints="Completed"),
   Save("def get_config", "my_config.py"),
