@@ -13,6 +13,7 @@ from tests.manual.sizes import (
   ENDLESS,
   FIRST_RUN,
   ONE_LAYER,
+  SHAPE,
   TINY,
   keys,
 )
@@ -294,7 +295,7 @@ STEPS["docs/how-to/settings.md"] = [
   inputs.run("ddiloco simulate --config=my_config.py --workdir=runs/own", TINY),
   Listed("recipe=auto", NO_COMMAND),
   Listed("chose:", NO_COMMAND),
-  train("scavenging", TINY + keys("stop.tokens=30000")),
+  train("scavenging", SHAPE + keys("data.sequence_length=16 sync.num_fragments=2 stop.rounds=120")),
 ]
 STEPS["docs/how-to/several-machines.md"] = [
   Listed("pip install", INSTALLS),

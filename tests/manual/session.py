@@ -84,10 +84,13 @@ class Session:
       **self.cloud.variables,
       PYTHONPATH=str(ROOT),
       AWS_ENDPOINT_URL="http://127.0.0.1:9",  # Nothing listens there.
+      CLOUDSDK_CONFIG=str(parent / "no-credentials"),
       HF_HUB_OFFLINE="1",
       HF_HOME=str(parent / "hub-cache"),
       TMPDIR=str(parent / "tmp"),
     )
+    # Even for an emulator, a client would exchange credentials at Google.
+    self.variables.pop("GOOGLE_APPLICATION_CREDENTIALS", None)
     programs = pathlib.Path(sys.executable).parent
     self.variables["PATH"] = f"{programs}{os.pathsep}{self.variables['PATH']}"
     self.output, self.code = "", None  # of the last command or block that has ended

@@ -22,8 +22,9 @@ ENDLESS = TINY + keys(
   "stop.tokens=1e9 learners.slowdown=20 live.poll_min_s=0.02"
   " eval.every_rounds=0"
 )
-FIRST_RUN = SHAPE + BATCHES + keys(
-  "learners.batch_size=4 sync.interval_steps=4 sync.overlap_steps=1"
+FIRST_RUN = BATCHES + keys(
+  "model.width=16 model.layers=1 model.hidden=32"
+  " learners.batch_size=4 sync.interval_steps=4 sync.overlap_steps=1"
   " inner.warmup=2 stop.rounds=12 live.poll_min_s=0.05"
 )
 ONE_LAYER = keys("model.layers=1 sync.num_fragments=2") + " --nolargest_batch"
