@@ -159,7 +159,8 @@ def start_ray(session):
 def train_on_tpu_vms(session):
   """Repeats the dry run in earnest, on the stand-in cloud."""
   command = examples.find("docs/how-to/tpu-vms.md", "runs/first --dry_run")
-  command = command.replace("--dry_run", "--poll_s=2").replace("2x2", "1x1")
+  small = "--poll_s=2 --syncer_machine=n2-standard-8"
+  command = command.replace("--dry_run", small).replace("2x2", "1x1")
   session.cloud.set(boots=True)
   session.run(add_sizes(command, sizes.FIRST_RUN))
   assert "the run has completed" in session.output

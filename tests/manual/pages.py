@@ -63,7 +63,7 @@ STEPS["README.md"] = [
 ]
 STEPS["CONTRIBUTING.md"] = [
   inputs.link_checkout,
-  Run("_workloads", keys("stop.rounds=24"), prints="Completed"),
+  Run("_workloads", prints="Completed"),
   Listed("tests.surface.record", "It writes a release into the checkout."),
   Listed("make soak", SUITE),
 ]
@@ -295,7 +295,7 @@ STEPS["docs/how-to/settings.md"] = [
   inputs.run("ddiloco simulate --config=my_config.py --workdir=runs/own", TINY),
   Listed("recipe=auto", NO_COMMAND),
   Listed("chose:", NO_COMMAND),
-  train("scavenging", SHAPE + keys("data.sequence_length=16 sync.num_fragments=2 stop.rounds=120")),
+  train("scavenging", SHAPE + keys("data.sequence_length=16 sync.num_fragments=2 stop.rounds=312")),
 ]
 STEPS["docs/how-to/several-machines.md"] = [
   Listed("pip install", INSTALLS),
