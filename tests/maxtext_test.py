@@ -25,6 +25,8 @@ from ddiloco.live.exchange import TensorStoreExchange
 from ddiloco.protocol import keys, messages
 from ddiloco.protocol.retention import SWEPT
 from tests.live import processes
+from tests.manual import examples
+from tests.manual.session import Session
 
 INSTALLED = importlib.util.find_spec("maxtext") is not None
 PAGE = pathlib.Path(__file__).parents[1] / "docs/how-to/maxtext.md"
@@ -261,6 +263,20 @@ def test_two_islands_train_and_a_killed_one_joins_again(tmp_path):
   assert steps == list(range(len(steps))), "the other island lost a step"
   assert losses[-1] < losses[0] / 2
   assert json.loads((run / "summary.json").read_text())["tokens"] > 0
+
+
+@pytest.mark.live
+@pytest.mark.soak
+@pytest.mark.skipif(not INSTALLED, reason="pip install 'ddiloco[maxtext]'")
+@pytest.mark.long
+def test_the_manuals_two_learners_train(tmp_path):
+  script = examples.find("docs/how-to/maxtext.md", "TINY=")
+  with contextlib.closing(Session(tmp_path)) as session:
+    session.run(script.replace("steps=2000", "steps=60"))
+    logs = session.read("island-0.log") + session.read("island-1.log")
+    assert "Traceback" not in logs, logs
+    assert processes.newest_round(session.folder / "runs/maxtext") > 0, logs
+    assert (session.folder / "runs/maxtext/report.html").exists()
 
 
 @pytest.mark.live

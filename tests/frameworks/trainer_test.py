@@ -271,3 +271,12 @@ def test_an_unknown_loss_is_left_out_with_one_warning(tmp_path, caplog):
   trainer.train()
   assert set(read_restarts(tmp_path)[0][0].losses) == {0}, "0 stands for none"
   assert list_warnings(caplog) == [common.NO_LOSS]
+
+
+def test_the_manuals_callback_ends_training(tmp_path):
+  trainer = make_trainer(tmp_path, [], max_steps=100_000)
+  names = {"ddiloco": ddiloco, "place": tmp_path, "learner": 0}
+  common.run_example("ddiloco.transformers", 1000, trainer=trainer, **names)
+  trainer.train()
+  assert 0 < trainer.state.global_step < 100_000
+  assert flatten(trainer.model).equal(load_run(tmp_path))

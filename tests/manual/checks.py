@@ -129,7 +129,9 @@ def check_final_losses(session):
 
 
 def check_median_study(session):
-  assert (session.read("my_rules.py") + session.read("study.py")).count("\n") < 30
+  assert (session.read("my_rules.py") + session.read("study.py")).count(
+    "\n"
+  ) < 30
   results = session.read_json("runs/median-study/study.json")
   default, median = results["runs"]
   assert default["loss"] != median["loss"]

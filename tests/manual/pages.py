@@ -7,6 +7,7 @@ only describes, or checks what it promises.
 from ddiloco.types import Exit
 from tests.manual import checks, inputs
 from tests.manual.sizes import (
+  ABLATION,
   ALONE,
   BATCHES,
   BRIEF,
@@ -28,6 +29,10 @@ NO_COMMAND = "It is a formula, a syntax or an output."
 REHEARSAL = (
   "A rehearsal takes a quarter of an hour of real time, whatever the sizes."
   " tests/rehearsal/command_test.py has one."
+)
+WHOLE_INDEX = (
+  "No flag makes it smaller than every study of the paper."
+  " tests/experiments/study_paper_test.py runs it with two of them."
 )
 TRAINED = "Held-out loss went from"
 ONE = keys("learners.count=1")
@@ -111,8 +116,8 @@ STEPS["docs/studies.md"] = [
   Run("--list", prints="ablations"),
   Run("paper_joining", "--quick", numbers={"3": 1, "2": 1}),
   inputs.start_ray,
-  Run("--ray=auto", "--quick --only=run=DP"),
-  Run("--extend", "--quick", numbers={"3": 1}),
+  Run("--ray=auto", f"--config=quickstart {ABLATION} --only=run=DP"),
+  Run("--extend", "--tokens=60000", numbers={"3": 1}),
 ]
 STEPS["docs/how-to/clusters.md"] = [
   Listed("docker build", DOCKER),
@@ -123,9 +128,7 @@ STEPS["docs/how-to/clusters.md"] = [
 ]
 STEPS["docs/how-to/evaluating.md"] = [
   Listed("--tasks=piqa", "It needs the extra lm-eval, and downloads a task."),
-  inputs.run(
-    "ddiloco simulate --config=quickstart --workdir=runs/a", ALONE
-  ),
+  inputs.run("ddiloco simulate --config=quickstart --workdir=runs/a", ALONE),
   Run("sample", numbers={"8": 2}, prints="(?m)^Once upon a time"),
 ]
 STEPS["docs/how-to/extending.md"] = [
@@ -136,12 +139,14 @@ STEPS["docs/how-to/extending.md"] = [
     "::test_the_code_that_is_shown_is_the_code_that_is_tested",
   ),
   train("runs/late", numbers={"10": 1, "100": 10}),
-  train("runs/stale"),
+  train("runs/stale", TINY + keys("sync.num_fragments=1")),
   train("runs/whitened"),
   train("runs/rows"),
   train("runs/power"),
   Save("def two_updates", "my_rules.py"),
-  inputs.run(SIMULATE.format(keys("sync.close_rule=my_rules:two_updates")), TINY),
+  inputs.run(
+    SIMULATE.format(keys("sync.close_rule=my_rules:two_updates")), TINY
+  ),
   train("runs/majority"),
   train("runs/signum"),
   train("runs/sqrt"),
@@ -234,7 +239,11 @@ STEPS["docs/how-to/own-model.md"] = [
     "tests/frameworks/notebook_test.py"
     "::test_the_manuals_comparison_runs_in_a_cell_and_shows_its_plot",
   ),
-  train("runs/small", BATCHES + BRIEF + ONE + keys("model.width=16"), numbers={"6": 1}),
+  train(
+    "runs/small",
+    BATCHES + BRIEF + ONE + keys("model.width=16"),
+    numbers={"6": 1},
+  ),
   train("runs/moe", ALONE + keys("learners.batch_size=4")),
   Save("class Program", "my_model.py"),
   Run("runs/linear", prints="Completed"),
@@ -264,7 +273,9 @@ STEPS["docs/how-to/recovering.md"] = [
   inputs.wait_for_commits("runs/a"),
   inputs.press_ctrl_c,
   train(
-    "2400000", "", numbers={"2400000": checks.find_tokens("runs/a", 1000), "4": 2}
+    "2400000",
+    "",
+    numbers={"2400000": checks.find_tokens("runs/a", 1000), "4": 2},
   ),
   Run("export"),
   train("runs/b", ONE + keys("stop.tokens=2000")),
@@ -276,17 +287,22 @@ STEPS["docs/how-to/recovering.md"] = [
   checks.exists("replay.json"),
 ]
 STEPS["docs/how-to/reproduce.md"] = [
-  Run("--seeds=1", "--quick --jobs=1"),
-  Run("study ablations", "--quick --only=run=base"),
+  Run("--seeds=1", f"--config=quickstart {ABLATION}"),
+  Run("study ablations", f"--config=quickstart {ABLATION} --only=run=base"),
+  checks.exists("runs/paper/ablations.md"),
   Save("def get_config", "mine.py"),
   Listed("pip install", INSTALLS),
   inputs.write_texts,
   Run("prepare", numbers={"16384": 300}),
-  Run("--config=mine.py", "--only=run=DP"),
+  Run(
+    "--config=mine.py",
+    f"{ABLATION} --only=run=DP" + keys("data.vocab_size=300"),
+    numbers={"3": 1},
+  ),
   Run("goodput", numbers={"20": 1}),
   Run("bandwidth"),
-  Listed("study paper", "x"),
-  Listed("study paper", "x"),
+  Listed("runs/paper", WHOLE_INDEX),
+  Listed("runs/quick", WHOLE_INDEX),
   train("outer.spectral=False", within=SIMULATE),
 ]
 STEPS["docs/how-to/settings.md"] = [
@@ -295,7 +311,11 @@ STEPS["docs/how-to/settings.md"] = [
   inputs.run("ddiloco simulate --config=my_config.py --workdir=runs/own", TINY),
   Listed("recipe=auto", NO_COMMAND),
   Listed("chose:", NO_COMMAND),
-  train("scavenging", SHAPE + keys("data.sequence_length=16 sync.num_fragments=2 stop.rounds=312")),
+  train(
+    "scavenging",
+    SHAPE
+    + keys("data.sequence_length=16 sync.num_fragments=2 stop.rounds=312"),
+  ),
 ]
 STEPS["docs/how-to/several-machines.md"] = [
   Listed("pip install", INSTALLS),
@@ -316,7 +336,9 @@ STEPS["docs/how-to/several-machines.md"] = [
   Start("--process=auto", ENDLESS, within=inputs.SLURM_JOB, prints="joins"),
   inputs.finish_run("--exchange=gs://bucket/run"),
   checks.exists("runs/syncer/eval.jsonl", "runs/syncer/report.html"),
-  Start("(4,1,1)", ENDLESS + ONE + keys("learners.batch_size=4 learners.slowdown=2")),
+  Start(
+    "(4,1,1)", ENDLESS + ONE + keys("learners.batch_size=4 learners.slowdown=2")
+  ),
   inputs.wait_for_commits("runs/island"),
   inputs.press_ctrl_c,
   Start("(2,1,1)"),
@@ -435,7 +457,10 @@ STEPS["docs/reference/faults.md"] = [
 ]
 STEPS["docs/reference/join.md"] = [
   Run("island.average", within=inputs.JOINED_LOOP, prints=r"\[3\. 3\.\]"),
-  Elsewhere("clip(", "tests/live/loop/bound_check_test.py::test_the_manuals_remedy_and_a_loss_that_is_not_finite"),
+  Elsewhere(
+    "clip(",
+    "tests/live/loop/bound_check_test.py::test_the_manuals_remedy_and_a_loss_that_is_not_finite",
+  ),
   Elsewhere("masters =", f"{TORCH}master_weights_learn_from_a_peer"),
 ]
 STEPS["launch/scripts/README.md"] = [
@@ -458,7 +483,9 @@ STEPS["experiments/flagship/README.md"] = [
   Run("gke", prints="gcluster job submit"),
   Run("compile --config=tpu:dense_2b", ONE_LAYER, prints="fits: "),
   Run("plan"),
-  Run("gemma4_e2b", keys("sync.num_fragments=2"), prints="fits: "),
+  Run(
+    "gemma4_e2b", ONE_LAYER + keys("model.shared_kv_layers=0"), prints="fits: "
+  ),
 ]
 STEPS["experiments/goodput/README.md"] = [
   Run("--table", "--hours=1", numbers={"20": 1}),

@@ -93,7 +93,10 @@ class Session:
     self.variables.pop("GOOGLE_APPLICATION_CREDENTIALS", None)
     programs = pathlib.Path(sys.executable).parent
     self.variables["PATH"] = f"{programs}{os.pathsep}{self.variables['PATH']}"
-    self.output, self.code = "", None  # of the last command or block that has ended
+    self.output, self.code = (
+      "",
+      None,
+    )  # of the last command or block that has ended
     self.background = []  # the terminals that `Start` has opened
     self.cleanup = contextlib.ExitStack()
     self._parent, self._terminals, self._python = parent, [], None
@@ -109,7 +112,10 @@ class Session:
 
   def run(self, text, *codes):
     terminal = self.start(text)
-    self.output, self.code = terminal.finish(*codes), terminal.process.returncode
+    self.output, self.code = (
+      terminal.finish(*codes),
+      terminal.process.returncode,
+    )
     return self.output
 
   def execute(self, code):

@@ -27,14 +27,19 @@ FIRST_RUN = BATCHES + keys(
   " learners.batch_size=4 sync.interval_steps=4 sync.overlap_steps=1"
   " inner.warmup=2 stop.rounds=12 live.poll_min_s=0.05"
 )
+# The ablations take their sizes from a config.
+ABLATION = f"{SHAPE} --tokens=31000 --seeds=1 --jobs=1" + keys(
+  "data.sequence_length=16"
+)
 ONE_LAYER = keys("model.layers=1 sync.num_fragments=2") + " --nolargest_batch"
 # The only flags that may be added to an example.
 ALLOWED = (
-  r"--config\.(model\.(width|layers|heads|kv_heads|head_width|hidden)"
+  r"--config\.(model\.(width|layers|heads|kv_heads|head_width|hidden"
+  r"|shared_kv_layers)"
   r"|learners\.(count|batch_size|slowdown|threads)|stop\.(tokens|rounds)"
   r"|data\.(sequence_length|vocab_size)|inner\.(warmup|decay)|snapshot\.keep"
   r"|sync\.(num_fragments|interval_steps|overlap_steps)|live\.poll_min_s"
   r"|eval\.(sequences|batch_size|every_rounds))=\S+"
   r"|--(seeds|tokens|jobs|only|steps|hours|evaluations|wait_s|every_s)=\S+"
-  r"|--(allow_cpu|nolargest_batch|quick)"
+  r"|--(allow_cpu|nolargest_batch|quick|config=quickstart)"
 )

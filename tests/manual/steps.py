@@ -90,7 +90,7 @@ class Start(Run):
 
 
 def find_number(printed: str) -> str:
-  """A regular expression for this number, also of seconds, but no part of one."""
+  """A pattern for this number, also in `10s`, but not within another."""
   return rf"(?<![\w.-]){re.escape(printed)}(?=s?(?![\w.]))"
 
 

@@ -4,7 +4,6 @@ import ast
 import json
 import os
 import pathlib
-import re
 import subprocess
 import sys
 
@@ -18,7 +17,7 @@ from ddiloco.algo.fragments import Layout
 from ddiloco.engine.placing import params_digest
 from ddiloco.live import workdir as workdir_lib
 from tests.launch.commands import SMALL, contents, done, flip
-from tests.live.processes import DEADLINE_S, ROOT, environment
+from tests.live.processes import ROOT
 from tests.sim import program, small
 
 CONFIG = small.make_config(
@@ -206,21 +205,3 @@ def test_what_has_no_parameters_is_explained(result, tmp_path):
 def test_paths_become_the_tree_again(tree):
   leaves = _params.fragments.named_leaves(tree)
   assert _params._nested([(path.split("/"), x) for path, x in leaves]) == tree
-
-
-@pytest.mark.soak
-@pytest.mark.live
-@pytest.mark.long
-def test_the_examples_of_the_page_run(tmp_path):
-  page = (ROOT / "docs/reference/api.md").read_text()
-  examples = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
-  assert len(examples) == 5
-  (tmp_path / "page.py").write_text("\n".join(examples))
-  subprocess.run(
-    [sys.executable, "page.py"],
-    cwd=tmp_path,
-    env=environment(PYTHONPATH=str(ROOT)),
-    check=True,
-    timeout=2 * DEADLINE_S,
-  )
-  assert (tmp_path / "runs/first/report.html").exists()
