@@ -484,7 +484,9 @@ STEPS["experiments/flagship/README.md"] = [
   Run("compile --config=tpu:dense_2b", ONE_LAYER, prints="fits: "),
   Run("plan"),
   Run(
-    "gemma4_e2b", ONE_LAYER + keys("model.shared_kv_layers=0"), prints="fits: "
+    "gemma4_e2b",
+    keys("model.layers=2 model.shared_kv_layers=1 sync.num_fragments=2"),
+    prints="fits: ",
   ),
 ]
 STEPS["experiments/goodput/README.md"] = [
