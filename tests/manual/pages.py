@@ -44,6 +44,9 @@ TWO_MACHINES = (
   "tests/live/store/two_machines_test.py"
   "::test_the_manuals_commands_train_through_s3_on_two_networks"
 )
+RECIPE_TEST = (
+  "tests/experiments/recipe_test.py::test_all_commands_run_in_a_new_checkout"
+)
 TORCH = "tests/frameworks/weights_test.py::test_the_manuals_"
 
 
@@ -117,7 +120,7 @@ STEPS["docs/studies.md"] = [
   Run("paper_joining", "--quick", numbers={"3": 1, "2": 1}),
   inputs.start_ray,
   Run("--ray=auto", f"--config=quickstart {ABLATION} --only=run=DP"),
-  Run("--extend", "--tokens=60000", numbers={"3": 1}),
+  Run("--extend", "--tokens=80000", numbers={"3": 1}),
 ]
 STEPS["docs/how-to/clusters.md"] = [
   Listed("docker build", DOCKER),
@@ -290,15 +293,13 @@ STEPS["docs/how-to/reproduce.md"] = [
   Run("--seeds=1", f"--config=quickstart {ABLATION}"),
   Run("study ablations", f"--config=quickstart {ABLATION} --only=run=base"),
   checks.exists("runs/paper/ablations.md"),
-  Save("def get_config", "mine.py"),
-  Listed("pip install", INSTALLS),
-  inputs.write_texts,
-  Run("prepare", numbers={"16384": 300}),
-  Run(
-    "--config=mine.py",
-    f"{ABLATION} --only=run=DP" + keys("data.vocab_size=300"),
-    numbers={"3": 1},
-  ),
+  Elsewhere("def get_config", RECIPE_TEST),
+  Elsewhere("pip install --target", RECIPE_TEST),
+  Elsewhere("uv venv", RECIPE_TEST),
+  Elsewhere("source", RECIPE_TEST),
+  Elsewhere("uv pip install", RECIPE_TEST),
+  Elsewhere("prepare", RECIPE_TEST),
+  Elsewhere("--config=mine.py", RECIPE_TEST),
   Run("goodput", numbers={"20": 1}),
   Run("bandwidth"),
   Listed("runs/paper", WHOLE_INDEX),
@@ -485,7 +486,7 @@ STEPS["experiments/flagship/README.md"] = [
   Run("plan"),
   Run(
     "gemma4_e2b",
-    keys("model.layers=2 model.shared_kv_layers=1 sync.num_fragments=2"),
+    keys("model.layers=6 model.shared_kv_layers=1 sync.num_fragments=2"),
     prints="fits: ",
   ),
 ]
