@@ -124,7 +124,7 @@ def check_chaos(session):
 
 def check_final_losses(session):
   losses = re.findall(r"^final loss (\S+)$", session.output, re.MULTILINE)
-  assert len(losses) == 2, session.output
+  assert len(losses) == session.output.count("exit code 0") == 2, session.output
   assert max(map(float, losses)) < 0.01  # It starts at 1.
 
 

@@ -22,6 +22,11 @@ SLURM_JOB = (
   "SLURM_JOB_ID=7 SLURM_STEP_NODELIST=localhost SLURM_NTASKS=1 SLURM_PROCID=0"
   " SLURM_LOCALID=0 {}"
 )
+# A plain `wait` hides the exit codes of its jobs.
+SHOWING_EXIT_CODES = """
+python() { command python "$@"; echo "exit code $?"; }
+{}
+"""
 JOINED_LOOP = """
 import ddiloco, numpy as np
 batch_stats = {"mean": np.full(2, 3, "float32")}

@@ -120,7 +120,8 @@ STEPS["docs/studies.md"] = [
   Run("paper_joining", "--quick", numbers={"3": 1, "2": 1}),
   inputs.start_ray,
   Run("--ray=auto", f"--config=quickstart {ABLATION} --only=run=DP"),
-  Run("--extend", "--tokens=80000", numbers={"3": 1}),
+  # With a config of its own, the study has no published runs to keep.
+  Run("--extend", f"--config=quickstart {ABLATION}", numbers={"3": 1}),
 ]
 STEPS["docs/how-to/clusters.md"] = [
   Listed("docker build", DOCKER),
@@ -216,7 +217,7 @@ STEPS["docs/how-to/own-data.md"] = [
 ]
 STEPS["docs/how-to/own-loop.md"] = [
   Save("runs/demo", "train.py"),
-  Run("python train.py 0"),
+  Run("python train.py 0", within=inputs.SHOWING_EXIT_CODES),
   checks.check_final_losses,
   Elsewhere("torch.save", f"{TORCH}loop_saves_the_runs_model"),
   Elsewhere(
@@ -486,7 +487,7 @@ STEPS["experiments/flagship/README.md"] = [
   Run("plan"),
   Run(
     "gemma4_e2b",
-    keys("model.layers=6 model.shared_kv_layers=1 sync.num_fragments=2"),
+    keys("model.layers=10 model.shared_kv_layers=5 sync.num_fragments=2"),
     prints="fits: ",
   ),
 ]
