@@ -45,7 +45,7 @@ TWO_MACHINES = (
   "::test_the_manuals_commands_train_through_s3_on_two_networks"
 )
 RECIPE_TEST = (
-  "tests/experiments/recipe_test.py::test_all_commands_run_in_a_new_checkout"
+  "tests/experiments/own_size_test.py::test_all_commands_run_in_a_new_checkout"
 )
 TORCH = "tests/frameworks/weights_test.py::test_the_manuals_"
 
