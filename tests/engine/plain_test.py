@@ -28,7 +28,13 @@ from ddiloco.replay import history as history_lib
 from ddiloco.replay._plain import settings, training
 from ddiloco.sim import train
 from experiments import plain_diloco
-from tests.launch.commands import SMALL, assert_user_error, done, launch
+from tests.launch.commands import (
+  SMALL,
+  assert_user_error,
+  done,
+  launch,
+  list_rounds,
+)
 from tests.launch.spelling_test import config_of
 from tests.live import processes
 
@@ -156,6 +162,17 @@ def test_the_adaptive_step_agrees_with_the_engine(tmp_path):
   assert len(bound.errors["version"]) == len(engine.versions) > 100
   assert np.median(bound.errors["version"]) < 1e-4
   assert max(trust for *_, trust in bound.syncer._past.values()) == 1
+
+
+@pytest.mark.slow
+def test_grouped_rounds_agree_with_the_engine(tmp_path):
+  keys = {"sync.warmup_steps": 560, "sim.delay_s": 0.03, "stop.tokens": 4000}
+  engine = Engine(tmp_path, **keys)
+  assert len(list_rounds(tmp_path)) < len(engine.versions) / 2
+  bound = Bound(FILE, engine)
+  list(bound.follow(engine.history))
+  assert len(bound.errors["version"]) == len(engine.versions)
+  assert all(np.median(x) < 1e-4 for x in bound.errors.values())
 
 
 @pytest.mark.soak

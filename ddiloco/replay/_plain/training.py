@@ -17,6 +17,7 @@ from ddiloco.protocol import learner_types, syncer_types
 from ddiloco.protocol._interval import numbering
 from ddiloco.protocol.faults import Fault
 from ddiloco.protocol.learner_options import Give
+from ddiloco.protocol.messages import Commit
 from ddiloco.replay import history as history_lib
 from ddiloco.replay import script
 from ddiloco.replay._plain import settings
@@ -139,7 +140,7 @@ class Training:
         before = self._progress
         waiting = [run for run in waiting if next(run, False)]
         assert self._progress > before, f"round {merge.round} lacks an update"
-      self._commit(merge, keys)
+      self._commit(merge, keys, commit)
       round_ = numbering.count_rounds(warmup, self._round)
       is_due = every and round_ >= evaluated + every
       if is_due or self._round == history.newest.round:
@@ -156,14 +157,19 @@ class Training:
     return self._names["Settings"](**fields)
 
   def _commit(
-    self, merge: syncer_types.Merge, keys: Mapping[int, Sequence[UpdateId]]
+    self,
+    merge: syncer_types.Merge,
+    keys: Mapping[int, Sequence[UpdateId]],
+    commit: Commit,
   ) -> None:
     self._round = t = merge.round
     self.syncer.settings = self._make_settings(merge.stretch_level)
     for p, ids in keys.items():
       version = self.merge(t, p, [self._updates[key] for key in ids])
-      if self._uses[t, p]:
-        self._versions[t, p] = copy.deepcopy(version)
+      # In a grouped round, each fragment's version has a number of its own.
+      number = commit.fragments[p].version
+      if self._uses[number, p]:
+        self._versions[number, p] = copy.deepcopy(version)
     self._updates = {k: x for k, x in self._updates.items() if k[0] > t}
 
   def _evaluate(
