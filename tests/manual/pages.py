@@ -47,6 +47,10 @@ TWO_MACHINES = (
 RECIPE_TEST = (
   "tests/experiments/own_size_test.py::test_all_commands_run_in_a_new_checkout"
 )
+ARMS_TEST = (
+  "tests/experiments/own_arms_test.py"
+  "::test_the_manuals_arms_reuse_the_finished_ablations"
+)
 TORCH = "tests/frameworks/weights_test.py::test_the_manuals_"
 
 
@@ -301,6 +305,8 @@ STEPS["docs/how-to/reproduce.md"] = [
   Elsewhere("uv pip install", RECIPE_TEST),
   Elsewhere("prepare", RECIPE_TEST),
   Elsewhere("--config=mine.py", RECIPE_TEST),
+  Elsewhere("STUDY", ARMS_TEST),
+  Elsewhere("arms.py", ARMS_TEST),
   Run("goodput", numbers={"20": 1}),
   Run("bandwidth"),
   Listed("runs/paper", WHOLE_INDEX),
