@@ -11,7 +11,7 @@ from typing import Any
 
 from ddiloco.engine.version import code_version
 
-SEEDS = range(86_414, 86_474)
+SEEDS = range(115_000, 115_060)
 ONE, FEW, MANY = "1 learner", "2 or 3 learners", "4 or 8 learners"
 UNLIKE, LORA = "unlike data", "SmolLM2 with LoRA"
 ALONE, PARALLEL, JOINED = "alone", "data-parallel", "joined"
@@ -19,7 +19,6 @@ OWN_DATA, ROUNDED = "alone on its own data", "alone, other rounding"
 GROUPS = ONE, FEW, MANY, UNLIKE, LORA
 ARMS = ALONE, PARALLEL, JOINED, OWN_DATA, ROUNDED
 _ROUNDING = 1 + 2**-22  # changes the last bits of a float32 learning rate
-_AS_PUBLISHED = {"sync": {"warmup_steps": 0}}
 Result = dict[str, Any]
 # A script's group, the held-out loss of each arm, and what describes it.
 _Outcome = tuple[str, dict[str, float], Result]
@@ -64,7 +63,7 @@ def _train_drawn(folder: pathlib.Path) -> _Outcome:
 
   seed = int(folder.parent.name)
   script = drawn.tune(scripts.draw(seed), seed)
-  joined, steps = drawn.join(script, seed, _AS_PUBLISHED)
+  joined, steps = drawn.join(script, seed, {})
   losses = {ALONE: drawn.train(script, seed, map(drawn.mix, steps))}
   if script.last:
     group = FEW if len(script.slowdowns) < 4 else MANY

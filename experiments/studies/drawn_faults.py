@@ -23,6 +23,7 @@ All three are steps in the wrong direction and of the usual size, which are
 merged until the loop's loss exceeds its first. In the second, nobody is named.
 """
 
+from ddiloco._resolver import warmup
 from ddiloco._resolver.resolver import ADAPTIVE_STEP
 
 from .._claims import WorstSeedClaim
@@ -60,6 +61,6 @@ STUDY = Study(
   baseline=_GONE,
   tokens=(0,),
   seeds=50,
-  first_seed=103_100,  # The 50 from 103,000 lack one kind of fault.
-  defaults={"sync.warmup_steps": 0},
+  first_seed=114_000,
+  defaults={warmup.KEY: warmup.DEFAULT_STEPS},
 )

@@ -27,11 +27,11 @@ excluded. A learner is named in 16 runs, of which 15 have unlike or changing
 data. Without the guard, one is named for its loss in five.
 """
 
+from ddiloco._resolver import warmup
 from ddiloco._resolver.resolver import ADAPTIVE_STEP
 
 from .._claims import BeyondNoiseClaim
 from ..study import Claim, Study
-from ._published import CONSTANT_INTERVAL
 
 _ON, _OFF = {"guard": "on"}, {"guard": "off"}
 _LOOPS = {"guard": "on, in loops"}
@@ -59,6 +59,6 @@ STUDY = Study(
   baseline=_OFF,
   tokens=(0,),
   seeds=100,
-  first_seed=103_000,
-  defaults=CONSTANT_INTERVAL,
+  first_seed=113_100,  # The 100 from 113,000 draw one practice too rarely.
+  defaults={warmup.KEY: warmup.DEFAULT_STEPS},
 )
