@@ -31,7 +31,6 @@ _SHORT = {
   "restarted": "restarts because of outliers",
   "outliers": "sends outliers",
   "limited": "has its updates scaled down",
-  "idle": "hardly moves",
   "loss": "has a high loss",
   "stalled": "is stalled",
   "behind": "has stopped following the run",

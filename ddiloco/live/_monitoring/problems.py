@@ -5,7 +5,8 @@
 - `no_commit`: Nothing was committed for 30 s and five times the expected length
   of a round. Compiling and the closing rounds get more time.
 - `no_syncer`, `syncer_stuck`, `no_quorum`, `stopped`: Rounds cannot close.
-- `large`: A learner's updates stay unusually large. This is a warning.
+- `large`, `idle`: A learner's updates stay unusually large, or it hardly moves.
+  These are warnings.
 - `limited`, `outliers`, `restarted`, `excluded`, `loss`: A learner's updates
   lose most of their weight or are refused, or its loss is far above the
   others'.

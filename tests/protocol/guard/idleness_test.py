@@ -62,7 +62,7 @@ def test_idle_peers_yield_and_are_named(fragments, count, loss):
     assert run.scales() == run.weights() == [1] * (1 + count)
     assert name(run) == [(m + 1, "idle") for m in range(count)]
   (finding, *_) = findings.find(run.commit.health, run.commit.round, fragments)
-  assert finding.current and "created after the join" in finding.text
+  assert not finding.current and "created after the join" in finding.text
 
 
 def test_a_loss_that_falls_only_late_counts_too():
