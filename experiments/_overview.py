@@ -40,10 +40,10 @@ steps, unless a point says otherwise. Only some runs of the ablations have
    [5.2% behind](ablations.md) data-parallel training, instead of 0.9%.
    [Slow networks](../../docs/explanation/networks.md) has more cases.
 8. **A faulty learner rarely spoils the model.** With the adaptive step,
-   [50 drawn faults](drawn_faults.md) cost joined loops 0.4% on average, and
-   programs nothing. The worst costs 16% in a loop and 5.6% in a program. Junk
-   data is reported, but still merged. On [100 healthy runs](ordinary.md), the
-   guard costs nothing on average, and at most 1.4%.
+   [50 drawn faults](drawn_faults.md) cost nothing on average. The worst costs
+   20% in a loop and 13% in a program. Junk data is reported, but still merged.
+   On [100 healthy runs](ordinary.md), the guard costs 0.1% on average, and at
+   most 3.5%.
 9. **It can fine-tune.** Two live learners reach
    [97% of AdamW's gain](smollm2.md) on SmolLM2-135M, with a standard error of
    2 points. That is one seed, on 37,000 tokens.

@@ -6,21 +6,22 @@ one of 2 to 8 learners, and possibly after an outage or a restart or on a slow
 store. About a third of the seeds have unlike data. The faulty learner reports
 its loss and its learning rate. The run is compared with one in which that
 learner leaves when the fault begins. The models' losses have different units,
-so only their ratios mean anything. All runs have the adaptive step, which is
-the default of `join`. The settings below are those of the first seed.
+so only their ratios mean anything. All runs have the adaptive step and the
+warm-up of H, as `join` does. The settings below are those of the first seed.
 
 In the runs "faulty loop", the guard treats the learners as it treats joined
 loops: they take no probes, and they are never restarted. The guard was fixed
 before these seeds were run.
 
-On average, a fault costs -0.4% in programs and 0.4% in loops, because a learner
-with a mild fault still adds to the training. The loops' interval reaches 1.7%.
-Seven faults cost more than 1% in programs, and nine in loops.
+On average, a fault costs -0.5% in programs and -0.3% in loops, because a
+learner with a mild fault still adds to the training. Seven faults cost more
+than 1% in programs, and nine in loops.
 
-Both forms miss the bound for the worst seed. In programs, slight noise on one
-of two learners costs 5.6%. **In loops, the three worst cost 16%, 14% and 9%.**
-All three are steps in the wrong direction and of the usual size, which are
-merged until the loop's loss exceeds its first. In the second, nobody is named.
+Both forms miss the bound for the worst seed. **Steps of 3.3 times the usual
+size cost 13% in programs and 20% in loops.** They raise the loss of a sound
+learner that has its kind of data to itself. The guard names that one instead,
+and refuses it if it is a loop. Slight noise on one of two learners costs 8%,
+and steps in the wrong direction 6%.
 """
 
 from ddiloco._resolver import warmup

@@ -2,10 +2,10 @@
 
 Each seed draws a workload from `experiments/_workloads`: a small model, an
 optimizer, a schedule, what its steps report, how the learners' data and speeds
-differ, and who joins or leaves. It trains with the adaptive step, which is the
-default of `join`, and again with `sync.outlier_factor=0`. The workloads' losses
-have different units, so only their ratios mean anything. The settings below are
-those of the first seed.
+differ, and who joins or leaves. It trains with the adaptive step and the
+warm-up of H, as `join` does, and again with `sync.outlier_factor=0`. The
+workloads' losses have different units, so only their ratios mean anything. The
+settings below are those of the first seed.
 
 In the runs "on, in loops", the guard treats the learners as it treats joined
 loops: they take no probes, and they are never restarted. The guard was fixed
@@ -16,15 +16,19 @@ every 24 rounds. It is the largest relative rise of the held-out loss from one
 evaluation to the next, among the last five. A loss that falls steadily has no
 noise. The claims about the worst seed subtract it from that seed's cost.
 
-Of the 100 workloads, 34 train on a plateau or with a KL loss, 36 meet new data,
-and 14 unfreeze layers. 38 have a batch of 4 or 8 examples instead of 64, and 78
-have at most eight fragments instead of 24.
+Of the 100 workloads, 34 train on a plateau or with a KL loss, 28 meet new data,
+16 unfreeze layers, and 46 have a batch of 4 or 8 examples instead of 64. In 26,
+the steps grow a thousandfold without a reported rate; ten of those have one
+learner. 17 have an idle peer. Only workloads that report a loss that can fall
+get one, because the guard cannot tell it from a fault otherwise.
 
-In both forms, the guard changes the loss of only five workloads by 0.01% or
-more. The worst program ends 0.1% behind. The worst loop ends 1.4% behind; it
-runs Lion without a decay, and its own noise is 14%. Nobody is restarted or
-excluded. A learner is named in 16 runs, of which 15 have unlike or changing
-data. Without the guard, one is named for its loss in five.
+The guard costs 0.1% on average, although both intervals reach 0.3%. It changes
+the loss of a third of the workloads. The worst loses 3.5%, because the warm-up
+of H pauses when new data raises all losses. Lone learners lose nothing, and
+those beside an idle peer at most 2.1%. **One program is restarted**: it joins a
+plateau with a batch of 4 and growing steps. Of the idle peers, 14 are named;
+the other three are alone after they join. Nine more runs name a learner that
+hardly moves for a while.
 """
 
 from ddiloco._resolver import warmup

@@ -75,6 +75,9 @@ def test_the_published_seeds_draw_every_practice_often():
   drawn = [draws.draw(first + i) for i in range(ordinary.STUDY.seeds)]
   assert len(set(drawn)) == 100 and drawn[7] == draws.draw(first + 7)
   assert sum(x.batch in draws.TINY_BATCHES for x in drawn) >= 20
+  assert sum(x.has_idle_peer for x in drawn) >= 10
+  assert sum(x.growth_steps > 0 and not x.last for x in drawn) >= 10
+  assert sum(x.growth_steps > 0 and x.last > 0 for x in drawn) >= 10
   assert {x.model for x in drawn} == {*draws.MODELS, *draws.FLAT_MODELS}
   axes = {
     "model": draws.FLAT_MODELS,
