@@ -5,6 +5,7 @@ can, and must leave sound learners alone.
 """
 
 import dataclasses
+import heapq
 from collections.abc import Collection
 
 from ddiloco.engine.null_arrays import ANSWER_BYTES
@@ -122,6 +123,7 @@ class Referee:
           share == 1
           and not (item.scale or self._tainted)
           and self.must_refuse()
+          and self._had_peers(commit, item.learner)
         ):
           raise InvariantError(
             f"commit {commit.round} must scale down learner {item.learner}, "
@@ -129,6 +131,20 @@ class Referee:
           )
         # A few wrong steps among many may pass, and move the limit.
         self._tainted = True
+
+  def _had_peers(self, commit: Commit, learner: int) -> bool:
+    """Whether a learner had peers in each commit that may have judged it.
+
+    A learner without peers has no limit.
+    """
+    rules = self._world.rules
+    earlier = [t for t in self._world.commits if t < commit.round]
+    known = heapq.nlargest(rules.schedule.overlap + 1, earlier)
+    healths = (conduct.read(self._world.commits[t]) for t in known)
+    return all(
+      conduct.list_peers(x.learners, learner, commit.round, rules)
+      for x in healths
+    )
 
   def _check_refused(self, commit: Commit) -> None:
     refused = [x.learner for x in commit.refused if x.reason is Refusal.OUTLIER]
