@@ -27,8 +27,8 @@ steps, unless a point says otherwise. Only some runs of the ablations have
 4. **Your own script usually gains from more learners, if they read like data.**
    On a transformer, eight learners with the adaptive step of `join` equal
    [7.5 data-parallel machines](ablations.md#machines), and 7.7 with the recipe.
-   Of [35 drawn scripts](own_script.md), one ends over 2% worse than alone, by
-   10%. With unlike data, 7 of 15 end worse, by up to 69%.
+   Of [33 drawn scripts](own_script.md), one ends over 2% worse than alone, by
+   7%. With unlike data, 7 of 17 end worse, by up to 65%.
 5. **Some of the paper's ablations appear at 0.27 M parameters.** RDA and the
    grace window [help](ablations.md), and four bits are enough. Parity with
    data-parallel training and the collapse at two bits do not appear.

@@ -4,8 +4,7 @@ Each seed draws a script from `experiments/_own_script`: a model of up to 23,000
 parameters, an optimizer and a schedule, and a length of 3 to 500 merges. It
 also draws 1 to 8 learners, speeds that differ up to threefold, a failure, and
 store requests of up to three steps. The outer step was tuned on other seeds of
-the same generator, and on a transformer. These seeds were not new, though: they
-had shown the faults of the previous step and guard.
+the same generator, and on a transformer.
 
 - **alone** is the script without ddiloco, on a sample of all learners' data,
   for as many steps as the fastest learner. Its learning rate is tuned to a
@@ -13,33 +12,32 @@ had shown the faults of the previous step and guard.
 - **data-parallel** takes the same steps on all of the learners' batches. The
   *gain* is how far that lowers the held-out loss.
 - **joined** has the defaults of `ddiloco.join`, except for 4 fragments instead
-  of 24 and a constant H. It runs in simulated time, and the guard treats its
-  learners as loops.
+  of 24. It runs in simulated time, and the guard treats its learners as loops.
 
 Each loss is divided by that of the script alone. Scripts whose learners read
 unlike data, such as different alphabets, are a group of their own.
 
-**With like data, one of the 35 scripts with several learners ends over 2% worse
-than alone.** It is 10% worse, and data-parallel training is 6% worse there too.
-The median is 4% better than alone. It gets all of the gain near the store, and
-69% with requests of one or three steps. A share of the gain is no share of the
+**With like data, one of the 33 scripts with several learners ends over 2% worse
+than alone.** It is 7% worse, and data-parallel training is 22% worse there.
+The median is 7% better than alone. It gets 116% of the gain near the store, and
+99% with requests of one or three steps. A share of the gain is no share of the
 machines; [the ablations](ablations.md#machines) count those.
 
-**With unlike data, seven of the 15 are 4 to 69% worse.** The two worst have
-only six merges. None is more than 0.2% worse than a script that reads only one
-learner's data.
+**With unlike data, seven of the 17 are 1 to 65% worse.** The worst has only 12
+merges and requests of three steps. All 17 are at least 10% better than a script
+that reads only one learner's data.
 
 One learner differs from its script by rounding, and by int4's error in the last
-merge. A high learning rate amplifies that: changing the last bits of the rate
-moves one script alone by 7%. Avoid a rate that is barely stable, because the
-outer step can turn it into a spike of the loss.
+merge, here by at most 0.02%. A high learning rate can amplify that: changing
+the last bits of the rate moves one script alone by 1%. Avoid a rate that is
+barely stable, because the outer step can turn it into a spike of the loss.
 
 The study ends with the shipped LoRA example on SmolLM2-135M-Instruct, which
-needs the extra `torch`. Two live learners have all defaults of 0.8.0, and take
-about 100 steps each. The references are the same `Trainer` alone and with twice
-the batch, at the example's rate. There is one seed, and 2,048 held-out tokens.
-The loss falls from 3.443 to 3.306 alone, to 3.292 with twice the batch, and to
-**3.288 on the two learners**.
+needs the extra `torch`. Two live learners have all defaults, and take about 100
+steps each. The references are the same `Trainer` alone and with twice the
+batch, at the example's rate. There is one seed, and 2,048 held-out tokens. The
+loss falls from 3.443 to 3.306 alone, to 3.292 with twice the batch, and to
+**3.285 on the two learners**.
 """
 
 from .._own_script import arms, claims
