@@ -53,6 +53,7 @@ from . import (
   _failures,
   _inputs,
   _kept_runs,
+  _run_keys,
   _settings,
   _study_file,
   pages,
@@ -306,7 +307,7 @@ def _adapt_ablations(name: str, of: study.Study) -> own_config.Ablations:
     raise ValueError("with --config, --tokens takes one budget.")
   try:
     made = own_config.make(of, _config_flags, sum(budgets))
-  except study._BAD_KEYS as error:
+  except _run_keys.BAD_KEYS as error:
     raise ValueError(str(error)) from error
   for left_out, reason in made.left_out.items():
     if f"run={left_out}" in ONLY.value:
@@ -492,7 +493,7 @@ def _plan(of: study.Study) -> list[study.Run]:
     try:
       for arguments in filter(None, (run.arguments, run.then)):
         _inputs.digests(study._resolved(arguments))
-    except study._BAD_KEYS as error:
+    except _run_keys.BAD_KEYS as error:
       raise ValueError(f"run {run.name}: {_explained(error)}") from error
   return wanted
 

@@ -15,25 +15,21 @@ import functools
 import itertools
 import json
 import math
-import os
 import pathlib
 import sys
 import types
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from absl import flags
-
-from ddiloco import _config_flag, configs
 from ddiloco.config import Config, ConfigError
 from ddiloco.engine.version import code_version
 from ddiloco.report import _units
 
-from . import _inputs, _outcomes, _run_flags, _sharing
+from . import _inputs, _outcomes, _run_flags, _run_keys, _sharing
 from ._classes import is_instance
 from ._jobs import orders, outputs, running
 
-GLOBAL_BATCH = 32  # sequences, of all learners together
+GLOBAL_BATCH = _run_keys.GLOBAL_BATCH  # sequences, of all learners together
 # Values of `Study.defaults`. The first studies were measured with a data shard
 # for each learner, with commits that overwrite steps, and without the closing
 # rounds and the recipe.
@@ -46,8 +42,6 @@ AS_PUBLISHED: Mapping[str, Any] = types.MappingProxyType(
   }
 )
 WITH_RECIPE: Mapping[str, Any] = types.MappingProxyType({"recipe": "auto"})
-# What `config_of` raises for keys that give no config.
-_BAD_KEYS = (ValueError, LookupError, AttributeError, flags.Error)
 Labels = Mapping[str, str]  # by axis, of some runs
 _RejectedInput = orders.RejectedInput
 _resolved, _with_budget = _run_flags.resolve, _run_flags.with_budget
@@ -233,12 +227,13 @@ def runs(study: Study, tokens: Sequence[int], seeds: int) -> list[Run]:
       keys = dict(study.defaults)
       for axis, label in labels.items():
         keys |= axes[axis][label]
-      given.append(_with_time(_of_seed(keys | always, seed)))
+      given.append(_with_time(_run_keys.apply_seed(keys | always, seed)))
     for labels, keys in zip(points, _shared(study, points, given), strict=True):
-      arguments = _told(study.config, dict(keys))
+      arguments = _run_keys.make_flags(study.config, keys)
       then: tuple[str, ...] = ()
       if second := keys.get("then", study.then):
-        then = _told(study.config, _of_seed({**study.defaults, **second}, seed))
+        later = _run_keys.apply_seed({**study.defaults, **second}, seed)
+        then = _run_keys.make_flags(study.config, later)
       is_drawn = is_instance(keys.get("faults"), _inputs.DrawnFaults)
       kind = _RunWithDrawnFaults if is_drawn else Run
       seconds = keys.get("seconds", 0)
@@ -259,13 +254,7 @@ def _shared(
   study: Study, points: Sequence[Labels], given: Sequence[Mapping[str, Any]]
 ) -> list[Mapping[str, Any]]:
   """The keys of one seed's runs, with what the runs of a budget share."""
-
-  def resolver(keys: Mapping[str, Any]) -> Config | None:
-    try:
-      return _resolved(_told(study.config, dict(keys)))
-    except _BAD_KEYS:
-      return None
-
+  resolver = functools.partial(_run_keys.try_resolve, study.config)
   shared = list(given)
   if study.live or study.commit:
     return shared
@@ -279,10 +268,6 @@ def _shared(
     for i, keys in zip(group, results, strict=True):
       shared[i] = keys
   return shared
-
-
-def _of_seed(keys: Mapping[str, Any], seed: int) -> dict[str, Any]:
-  return {key: x(seed) if callable(x) else x for key, x in keys.items()}
 
 
 def sweep(
@@ -328,57 +313,6 @@ def _sweeps(
     tried = [i for i, x in enumerate(rivals) if x.told in losses]
     lowest = min(tried, default=len(rivals) // 2)
     yield rivals, min(finite)[1] if finite else lowest
-
-
-def _unshadowed(config: str) -> str:
-  """A study's config, by its full path if a user's file has the same name."""
-  file, colon, variant = config.partition(":")
-  name = _config_flag.shipped_name(file)
-  if name and os.path.isfile(file) and not configs.path(name).samefile(file):
-    return f"{configs.path(name)}{colon}{variant}"
-  return config
-
-
-def _read_config(config: str) -> dict[str, Any]:
-  """A config's values before any override; raises `ConfigError`."""
-  try:
-    return _config_flag.read(config).to_dict()
-  except ConfigError:
-    raise
-  except Exception as error:  # A user's file may raise anything.
-    raise ConfigError(
-      f"the config {config} cannot be read: {type(error).__name__}: {error}"
-    ) from error
-
-
-@functools.cache
-def _has_recipe(config: str) -> bool:
-  return "recipe" in _read_config(config)
-
-
-def _told(config: str, keys: dict[str, Any]) -> tuple[str, ...]:
-  """Arguments for these keys; learners share one batch, however many."""
-  config = _unshadowed(config)
-  keys.pop("seconds", None)
-  keys.pop("then", None)
-  keys.pop(_sharing.DERIVED, None)
-  if variant := keys.pop("variant", ""):
-    config = f"{config}:{variant}"
-  if not _has_recipe(config) and keys.get("recipe") == "none":
-    del keys["recipe"]  # A config file may be older than that key.
-  if count := keys.get("learners.count"):
-    shares = {
-      "learners.batch_size": (GLOBAL_BATCH // count,),
-      "data.shards": count,
-    }
-    keys = {"learners.count": count} | shares | keys
-  more = keys.pop("more_tokens", 0)
-  if tokens := round(keys.pop("tokens", 0) * (1 + more)):
-    keys |= {"stop.tokens": tokens, "inner.decay": tokens}
-  return f"--config={config}", *(
-    f"{key if key.startswith('--') else f'--config.{key}'}={value}"
-    for key, value in keys.items()
-  )
 
 
 # --- Running ------------------------------------------------------------------

@@ -4,12 +4,13 @@ A study's file does that with the key `ablation`, which names the run that an
 arm starts from. The arm is compared with that run.
 """
 
+import functools
 from collections.abc import Mapping
 
-from ddiloco.config import Config, ConfigError
+from ddiloco.config import ConfigError
 from ddiloco.config.schema import did_you_mean
 
-from .. import _sharing, study
+from .. import _run_keys, _sharing, study
 from .._paper import effects
 from . import base_run, runs
 from .base_run import Keys
@@ -113,15 +114,10 @@ def derive_keys(arm: Keys, parent: Keys, methods: runs.Methods) -> Keys:
     if "learners.batch_size" not in own:
       own = methods.divide(count) | own
 
-  def resolve(keys: _sharing.Keys) -> Config | None:
-    try:
-      return study._resolved(study._told(methods.study.config, dict(keys)))
-    except study._BAD_KEYS:
-      return None
-
+  resolve = functools.partial(_run_keys.try_resolve, methods.study.config)
   common = {**methods.study.defaults, _sharing.DERIVED: ()}
   common["tokens"] = methods.base.tokens
-  given = [study._of_seed(common | x, 0) for x in (parent, parent | own)]
+  given = [_run_keys.apply_seed(common | x, 0) for x in (parent, parent | own)]
   _, shared = _sharing.share(given, resolve)
   return parent | own | {k: x for k, x in shared.items() if k not in given[1]}
 

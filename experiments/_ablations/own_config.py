@@ -7,7 +7,7 @@ from typing import Any
 from ddiloco import _config_flag
 from ddiloco.config import Config, ConfigError, _comparing
 
-from .. import study
+from .. import _run_flags, _run_keys, study
 from . import (
   arms,
   base_run,
@@ -176,8 +176,8 @@ def _count_merges(of: study.Study) -> dict[str, int]:
   for run in study.runs(of, of.tokens, 1):
     name = run.labels["run"]
     try:
-      config = study._resolved(run.arguments)
-    except study._BAD_KEYS as error:
+      config = _run_flags.resolve(run.arguments)
+    except _run_keys.BAD_KEYS as error:
       raise ConfigError(f'the run "{name}" is invalid: {error}') from error
     if config.learners.count > 1 and not run.seconds:
       step_tokens = _comparing.count_batch(config) * config.data.sequence_length
