@@ -13,6 +13,7 @@ from typing import TypeVar
 from absl import app, flags
 
 from ddiloco import _shipped
+from ddiloco.live._launcher import folders
 
 from . import study
 
@@ -47,6 +48,7 @@ def output_folder(flag: flags.FlagHolder[str | None]) -> pathlib.Path:
     raise app.UsageError(
       f"--{flag.name} is missing: name a folder for results."
     )
+  folders.warn_of_url(flag.name, flag.value)
   folder = pathlib.Path(flag.value)
   folder.mkdir(parents=True, exist_ok=True)
   return folder

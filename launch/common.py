@@ -27,7 +27,7 @@ from ddiloco.engine.records import read_record
 from ddiloco.engine.sealing import RunKey, SealedExchange
 from ddiloco.live import accelerators, compiled, memory, warm
 from ddiloco.live import workdir as workdir_lib
-from ddiloco.live._launcher import libraries, tpu_flags
+from ddiloco.live._launcher import folders, libraries, tpu_flags
 from ddiloco.live._stored_run import consent, releases
 from ddiloco.live.log import logger
 from ddiloco.lm import weights
@@ -201,6 +201,7 @@ def workdir() -> pathlib.Path:
     raise ConfigError("--workdir is missing: name a directory for the run.")
   workdir_lib._refuse_remote(WORKDIR.value, "--workdir")
   workdir_lib._refuse_remote(EXCHANGE.value, "--exchange")
+  folders.warn_of_url("workdir", WORKDIR.value)
   path = pathlib.Path(WORKDIR.value).absolute()
   if CONFIG.value is None and not path.is_dir():
     workdir_lib.read_config(path)  # says that there is none

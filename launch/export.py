@@ -16,6 +16,7 @@ from absl import flags
 
 from ddiloco.config import ConfigError
 from ddiloco.live import memory
+from ddiloco.live._launcher import folders
 from ddiloco.live._stored_run import lost_start
 from ddiloco.lm import weights
 from ddiloco.lm._hf import origin
@@ -48,6 +49,7 @@ def main() -> None:
   common.fetch_config()
   workdir = common.workdir()
   config = common.config(workdir)
+  folders.warn_of_url("output", OUTPUT.value)
   output = pathlib.Path(OUTPUT.value).absolute()
   common.prepare_role(config, workdir)
   memory.spare()

@@ -24,7 +24,7 @@ import shlex
 from absl import flags
 
 from ddiloco.config import Config, ConfigError, DataConfig, from_dict
-from ddiloco.live._launcher import terminal
+from ddiloco.live._launcher import folders, terminal
 
 from . import command, common
 
@@ -110,6 +110,7 @@ def main() -> None:
   if not output:
     return
   if "://" not in output:
+    folders.warn_of_url("output", output)
     output = os.path.abspath(output)
     if count == 1:
       export.check_output(pathlib.Path(output))
