@@ -33,7 +33,6 @@ def node(tmp_path, monkeypatch):
   handle.send.remote = host.send
   node = {"NodeID": "a" * 56, "NodeManagerHostname": "a", "Alive": True}
   ray = types.SimpleNamespace(
-    init=lambda **_: None,
     nodes=lambda: [node | {"Resources": {"CPU": 1}}],
     get=lambda future, timeout=None: future.result(),
     wait=lambda pending, timeout, **_: futures.wait(pending, timeout),
@@ -42,6 +41,7 @@ def node(tmp_path, monkeypatch):
   )
   monkeypatch.setattr(cluster, "_Host", actor)
   monkeypatch.setattr(cluster, "ray", ray)
+  monkeypatch.setattr(cluster.ray_connection, "connect", lambda *_: None)
   (tmp_path / "config.json").write_text("{}")
 
 

@@ -45,13 +45,16 @@ def begin(count, metrics=METRICS, factor=1000.0, **groups):
 
 
 def test_a_learner_without_peers_is_dismissed_and_drops_its_checkpoint():
-  # Its limit triples with every merge, until it has measured its harm.
+  # A learner that never had a peer is not limited, so this one loses its peer.
   sync = {"num_fragments": 4, "interval_steps": 8}
-  world, compute = begin(1, sync=sync, live={"checkpoint_every_steps": 2})
+  live = {"dead_after_s": 0.5, "heartbeat_s": 0.2, "checkpoint_every_steps": 2}
+  world, compute = begin(2, sync=sync, live=live)
   worlds.run_to(world, 16)
   compute.corrupt_state(0)
+  leave_a_suspect_alone(world)
   assert world.run(lambda: world.ended, events_max=2_000)
-  first, second = worlds.learners(world)
+  lives = worlds.learners(world)
+  first, second = (x for x in lives if x.name.startswith("learner-0/"))
   assert first.actor.state.stopping.startswith(DISMISSED)
   assert second.actor.state.next_sample > first.actor.state.next_sample
 
