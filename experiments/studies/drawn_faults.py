@@ -24,8 +24,7 @@ and refuses it if it is a loop. Slight noise on one of two learners costs 8%,
 and steps in the wrong direction 6%.
 """
 
-from ddiloco._resolver import warmup
-from ddiloco._resolver.resolver import ADAPTIVE_STEP
+from ddiloco._resolver import resolver, warmup
 
 from .._claims import WorstSeedClaim
 from ..study import Claim, Study
@@ -52,7 +51,7 @@ STUDY = Study(
     }
   },
   # A seed draws one batch for all its runs, so no program need be asked.
-  keys={"variant": str, "derived": ("batch",), **ADAPTIVE_STEP},
+  keys={"variant": str, "derived": ("batch",), **resolver.ADAPTIVE_STEP},
   claims=[
     Claim("mean loss vs. the run without it", _FAULTY, _GONE, below=1),
     WorstSeedClaim("worst loss vs. that run", _FAULTY, _GONE, below=4),
