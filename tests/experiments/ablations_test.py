@@ -145,8 +145,9 @@ keys = {"inner.warmup": 2048, "inner.cooldown": 2048, "eval.sequences": 32}
 ablations.STUDY = ablations.STUDY._replace(keys=keys, tokens=(8192,), seeds=1)
 runs = ablations.STUDY.grid["run"]
 runs["tuned"] = runs["DP, fine-tuned"]
-for name in [x for x in runs if "deeper" in x or "machines" in x]:
-  del runs[name]  # These keys do not fit its schedule or budget.
+for name in list(runs):
+  if any(word in name for word in ("deeper", "machines", "short")):
+    del runs[name]  # These keys do not fit its schedule or budget.
 """
 
 
