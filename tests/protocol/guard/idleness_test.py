@@ -119,6 +119,18 @@ def test_a_harmful_learner_makes_no_peer_idle():
     assert run.round(USUAL) == [0]
 
 
+def test_nor_does_its_next_process_whose_loss_starts_lower():
+  run = Run(2, rounds=0)
+  train(run, (USUAL, 2.0), (USUAL, 8.0))
+  while not run.record(1).dismissed_life:
+    run.harm()
+  run.lives[1] = 2
+  run.beat(0, 1)
+  for loss in range(3, 8):
+    train(run, (USUAL, 2.0), (1000 * USUAL, loss))
+    assert run.weights() == [1, 0] and not run.record(0).idle
+
+
 def test_a_peer_whose_rate_has_decayed_still_counts():
   run = Run(2)
   for _ in range(30):
