@@ -5,6 +5,7 @@ import importlib.metadata
 import importlib.util
 import os
 import pathlib
+import signal
 import sys
 
 import hypothesis
@@ -51,6 +52,10 @@ os.environ["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"
 # Keras would import TensorFlow, and W&B would contact its servers.
 os.environ["KERAS_BACKEND"] = os.environ.get("TEST_KERAS_BACKEND", "jax")
 os.environ |= {"WANDB_MODE": "offline", "WANDB_ERROR_REPORTING": "false"}
+
+# A shell's background job ignores SIGINT, and so would the tests' processes.
+if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+  signal.signal(signal.SIGINT, signal.default_int_handler)
 
 hypothesis.settings.register_profile(
   "ddiloco",
