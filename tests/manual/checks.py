@@ -54,9 +54,9 @@ def wait_for_snapshot(session):
 
 
 def find_end_of_cooldown(session):
-  """The tokens of the branch's snapshot, and 2,000 more."""
+  """The tokens of the branch's snapshot, and room for warm-up and cooldown."""
   listed = session.start("ddiloco restore --workdir=runs/long").finish()
-  return int(_SNAPSHOT.search(listed)[2].replace(",", "")) + 2000
+  return int(_SNAPSHOT.search(listed)[2].replace(",", "")) + 3000
 
 
 def check_first_run(session):
