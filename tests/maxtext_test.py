@@ -23,6 +23,7 @@ from ddiloco.algo.fragments import named_leaves
 from ddiloco.config import ConfigError
 from ddiloco.live.exchange import TensorStoreExchange
 from ddiloco.protocol import keys, messages
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol.retention import SWEPT
 from tests.live import processes
 from tests.manual import examples
@@ -164,6 +165,13 @@ def merged(run):
   return found
 
 
+def read_last_round(run):
+  """After the warm-up of H, commit numbers are ahead of rounds."""
+  exchange = TensorStoreExchange(str(run / "exchange"))
+  data = exchange.get(exchange.list(keys.COMMITS)[-1]).value
+  return numbering.get_round(messages.decode(messages.Commit, data))
+
+
 def final_state(folder):
   """MaxText's newest checkpoint."""
   steps = [x for x in (folder / "checkpoints").iterdir() if x.name.isdecimal()]
@@ -194,7 +202,7 @@ def check_schedule_after_restart(run, folder):
   state = named_leaves(final_state(folder / "island-1")["opt_state"])
   adam, schedule = (int(x) for path, x in state if path.endswith("count"))
   assert adam == last["step"] + 1 < schedule
-  assert abs(schedule - processes.newest_round(run)) <= 2 * 24 + 1
+  assert abs(schedule - read_last_round(run)) <= 2 * 24 + 1
   cosine = 0.5 + 0.5 * np.cos(np.pi * (schedule - 1) / (SCHEDULE_STEPS - 1))
   rate = pytest.approx(3e-3 * (0.1 + 0.9 * cosine), rel=1e-6)
   assert last["learning/current_learning_rate"] == rate

@@ -85,7 +85,7 @@ def assert_agree(ours, theirs):
   for name, expected in theirs.gradients.items():
     # The second term covers the rounding of `convert_gradients`.
     tolerance = 2e-4 * np.abs(expected).max() + 1e-6
-    if expected.size == 1:
+    if np.size(expected) == 1:
       # A scalar's gradient sums terms that may nearly cancel. Both libraries
       # miss its value in float64 by up to 2e-5.
       tolerance = max(tolerance, 2e-5)
