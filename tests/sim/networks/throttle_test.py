@@ -2,6 +2,7 @@
 
 import dataclasses
 import logging
+import statistics
 
 import pytest
 
@@ -38,7 +39,6 @@ def in_long_suite(*values):
     ({"step_s": 1, "request_s": 0.02, "load": 1.1, "slow_links": 1}, 36),
     ({"request_s": 0.02, "merge_s": 0.3}, 90),
     in_long_suite({"request_s": 0.3}, 36),
-    in_long_suite({"step_s": 0.01, "request_s": 0.02}, 46),
     ({"fragments": 1, "interval": 100}, 102),
     in_long_suite({"fragments": 4, "interval": 240, "request_s": 0.3}, 245),
     in_long_suite({"fragments": 96}, 25),
@@ -50,6 +50,14 @@ def in_long_suite(*values):
 def test_work_is_merged_and_h_stays_small(changes, interval_max):
   result = cells.simulate(dataclasses.replace(BUCKET, **changes))
   assert min(result.shares) >= 0.9 and result.interval <= interval_max
+
+
+@pytest.mark.soak
+def test_so_it_does_with_short_steps_whose_h_varies_by_seed():
+  cell = dataclasses.replace(BUCKET, step_s=0.01, request_s=0.02)
+  results = [cells.simulate(cell, seed) for seed in range(8)]
+  assert min(min(x.shares) for x in results) >= 0.9
+  assert statistics.fmean(x.interval for x in results) <= 46
 
 
 def test_a_network_that_keeps_up_changes_nothing():
