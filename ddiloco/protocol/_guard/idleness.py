@@ -68,8 +68,8 @@ def _is_learning(
   """Whether a learner's loss has clearly fallen, and has not relapsed.
 
   A loss hardly falls while its learner's updates are limited. So if that began
-  at the start, any fall counts. None counts after a harm, because a restart from
-  the merged model lowers the loss too.
+  at the start, any fall counts. None counts after a harm, because a restart
+  from the merged model lowers the loss too.
   """
   if update.training.harm or record.refused or not record.loss_count:
     return False
