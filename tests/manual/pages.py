@@ -287,7 +287,13 @@ STEPS["docs/how-to/recovering.md"] = [
   ),
   Run("export"),
   train("runs/b", ONE + keys("stop.tokens=2000")),
-  train("snapshot.every_rounds", ALONE, numbers={"100": 48}),
+  # A learner that outpaces the syncer could use up a budget of tokens before
+  # the first snapshot, so rounds end this run.
+  train(
+    "snapshot.every_rounds",
+    ALONE + keys("stop.tokens=0 stop.rounds=192"),
+    numbers={"100": 48},
+  ),
   Run("restore"),
   train("--round=700", "", numbers={"700": checks.find_snapshot_round, "5": 2}),
   Run("--newest", prints="holds a run that continues"),
