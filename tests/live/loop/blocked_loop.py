@@ -37,10 +37,13 @@ def main(run, where, process, when):
   try:
     with ddiloco.join(run, params, learner=0, live=live, **SETTINGS) as island:
       params = island.params
+      # The fault precedes the second update, however late round 4 closes.
+      for _ in range(4):
+        time.sleep(0.02)
+        params = island.step(times(params, ones), tokens=1)
       while island.round < 4 or when == "step":
         time.sleep(0.02)
-        factor = bad if island.round >= 4 else ones
-        params = island.step(times(params, factor), tokens=1)
+        params = island.step(times(params, bad), tokens=1)
       for _ in range(4):
         params = island.step(times(params, bad), tokens=1)
   except (ddiloco.ConfigError, FloatingPointError) as error:
