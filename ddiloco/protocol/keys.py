@@ -62,6 +62,7 @@ These are all keys, each with its writer:
   hash of that state's paths and shapes.
 - `loop/buffers.<m>.<t>` (a learner of `ddiloco.join`): The buffers that its
   training has changed, as of round t. The learner deletes its earlier one.
+  An empty one says that training leaves the running statistics as they are.
 - `loop/syncer.<m>.<life>` (a learner of `ddiloco.join`): An empty object, which
   says that this start of the learner keeps a syncer.
 - `loop/losses.<m>` (a learner of `ddiloco.join`): The losses of the first steps

@@ -138,7 +138,7 @@ def test_frozen_weights_are_compared_but_no_statistics(keras, tmp_path, caplog):
     model = make_model(keras, base, norm, keras.layers.Dropout(0.1))
     base.kernel.assign(value * np.eye(8))
     norm.moving_mean.assign(np.full(8, value))
-    fit(keras, model, tmp_path, 1)
+    fit(keras, model, tmp_path, 3)  # The second start finds the run under way.
   assert list_warnings(caplog) == [common.FROZEN]
   assert "than the run: '0000/sequential/base/kernel'. " in caplog.text
 

@@ -7,7 +7,9 @@ it leaves. The object is a record, followed by the arrays' bytes.
 
 Only buffers that have changed since the join are stored, the smallest first, up
 to 4 MiB. The record names the others that have changed. Constant buffers stay
-each script's own, and `frozen` compares them.
+each script's own, and `frozen` compares them. If a learner's running statistics
+are constant too, and the run has no object, it stores an empty one at round 0.
+That tells later starts that their statistics are not stale.
 
 A reader takes the newest object. A learner prefers its own if that is at most
 one interval older.
@@ -221,12 +223,16 @@ class BufferKeeper:
       elif path in self._changed:
         stored.left_out.append(path)
     has_diverged = any(np.isnan(x).any() for x in stored.arrays.values())
-    return stored if any(stored) and not has_diverged else None
+    is_useful = any(stored) or any(map(frozen.is_statistic, buffers))
+    return stored if is_useful and not has_diverged else None
 
   def _put(self, exchange: Exchange, t: int, stored: Stored) -> str:
     """Replaces this learner's object; returns the error, if there is one."""
-    key = f"{_PREFIX}{self._learner}.{t}"
+    is_empty = not any(stored)
+    key = f"{_PREFIX}{self._learner}.{0 if is_empty else t}"
     try:
+      if is_empty and _list_objects(exchange):
+        return ""
       exchange.put(key, stored.encode(), durable=True)
       for other in exchange.list(f"{_PREFIX}{self._learner}."):
         if other != key:

@@ -92,6 +92,23 @@ def test_statistics_that_the_run_lacks_are_named(caplog, is_under_way):
   assert caplog.text.count("not store: 'running_mean'. ") == is_under_way
 
 
+def test_statistics_that_training_leaves_alone_are_not_named(caplog):
+  store = MemoryStore()
+  train(store, 0, 20, 0)
+  own, keeper = start(1, running_mean=[5.0])
+  keeper.restore(store, 4, is_under_way=True)
+  assert own["running_mean"].values == [5] and not caplog.text
+
+
+@pytest.mark.parametrize("learner", [0, 1])
+@pytest.mark.parametrize("changes", [(0, 1), (1, 0)])
+def test_constant_statistics_never_hide_trained_ones(learner, changes):
+  store = MemoryStore()
+  for change in changes:
+    train(store, 0 if change else learner, 10 if change else 90, change)
+  assert buffers.read(store, learner, 4).arrays["running_mean"] == [1]
+
+
 def test_damage_and_outages_only_warn(caplog, monkeypatch):
   def fail(*_, **__):
     raise ExchangeError("the store is away")
