@@ -392,13 +392,19 @@ def make_command(
   )
 
 
+def must_drop(
+  state: LearnerState, view: FragmentView, t: int, rules: Rules
+) -> bool:
+  """Whether version t drops a fragment's unmerged steps under any setting."""
+  behind = max(t, view.seen) - view.anchor - (state.pace.lead - view.lead)
+  is_stale = behind > (_MISSED_MAX + 1) * rules.schedule.interval
+  return view.discarded or view.borrowed or is_stale
+
+
 def _keeps(
   state: LearnerState, view: FragmentView, t: int, rules: Rules
 ) -> bool:
-  if view.discarded or view.borrowed:
-    return False
-  behind = max(t, view.seen) - view.anchor - (state.pace.lead - view.lead)
-  if behind > (_MISSED_MAX + 1) * rules.schedule.interval:
+  if must_drop(state, view, t, rules):
     return False
   return rules.keeps_progress or (rules.paced and _is_overdue(state, view))
 

@@ -23,7 +23,7 @@ from ddiloco.config import seconds_to_ns
 from ddiloco.config.types import Refusal
 from ddiloco.engine.learner.life import LearnerLife
 from ddiloco.engine.syncer.life import SyncerLife
-from ddiloco.protocol import blockages, course, keys, messages
+from ddiloco.protocol import backlog, blockages, course, keys, messages
 from ddiloco.protocol.guard import conduct
 from ddiloco.protocol.invariants import InvariantError
 from ddiloco.protocol.keys import AnswerId
@@ -381,7 +381,8 @@ class LeavingTrial:
         for item in counted.contributions:
           merged[item.fragment] += item.steps
     for p, view in enumerate(last.fragments):
-      if merged[p] != view.steps and not (view.discarded or view.borrowed):
+      is_lost = backlog.must_drop(last, view, view.seen, self._world.rules)
+      if merged[p] != view.steps and not is_lost:
         raise InvariantError(
           f"every step of a loop that leaves must be merged once, but {name} "
           f"has {merged[p]} of its last {view.steps} merged in fragment {p}"

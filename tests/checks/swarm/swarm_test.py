@@ -3,10 +3,11 @@
 import collections
 import json
 import re
+import types
 
 import pytest
 
-from ddiloco.checks.swarm import running
+from ddiloco.checks.swarm import defects, running
 from ddiloco.checks.swarm.draws import draw
 from ddiloco.config import from_dict
 from ddiloco.config.faults import KINDS
@@ -50,6 +51,15 @@ def test_fresh_seeds_show_no_violation(seeds, all_kinds):
     effects.update(result.faults)
   idle = all_kinds and {*KINDS, *TROUBLES} - effects.keys()
   assert not idle, f"never took effect: {idle}"
+
+
+@pytest.mark.slow
+def test_a_loop_may_leave_with_steps_that_are_already_stale(monkeypatch):
+  assert running.run_seed(349699682).violation is None
+  # The same run, judged as if no steps could be dropped.
+  strict = types.SimpleNamespace(must_drop=lambda *_: False)
+  monkeypatch.setattr(defects, "backlog", strict)
+  assert "0 of its last 27 merged" in running.run_seed(349699682).violation
 
 
 @pytest.mark.slow
