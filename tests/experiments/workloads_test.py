@@ -62,7 +62,8 @@ CASES = {
 
 # In each, a learner's own loss is well above that of the merged model.
 FLAT_CASES = {
-  "a plateau": Workload("plateau", batch=4, slowdowns=(1.0,) * 6),
+  # Noise makes about one of four learners look harmful, so it needs many.
+  "a plateau": Workload("plateau", batch=4, slowdowns=(1.0,) * 16),
   "GRPO with a slow learner": Workload("policy", slowdowns=(1, 1, 1, 2.0)),
   "GRPO whose peer leaves": Workload(
     "policy", event="leaves", event_round=30, slowdowns=(1.0, 1.0)
