@@ -25,6 +25,8 @@ STATEFUL = (
   "--config.codec.down=int8",
   "--config.codec.error_feedback",
   "--config.outer.momentum=0.5",
+  # A larger rate overshoots if one learner trains while its peer still starts.
+  "--config.outer.learning_rate=0.5",
   "--config.sync.num_fragments=6",
   "--config.sync.interval_steps=3",
   "--config.sync.overlap_steps=2",
