@@ -34,6 +34,7 @@ def test_more_learners_than_shards_share_the_data(tmp_path):
     "--config.learners.devices=(2,1)",
     "--config.learners.processes=(2,1)",
     "--config.learners.slowdown=(3.0,)",
+    "--config.sync.wait=exact",  # Else the first to start may read it all.
     "--config.stop.rounds=150",
   )
   data = runs.summary(workdir)["data"]
