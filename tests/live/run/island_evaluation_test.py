@@ -174,6 +174,8 @@ def test_losses_are_exact_although_the_only_island_dies_at_the_end(tmp_path):
   options = {"learners_count": 1, "stop_rounds": 90, "eval_every_rounds": 1}
   options |= {"inner_clock": "round", "inner_warmup": 0}
   options |= {"inner_schedule": "constant", "sync_frozen": "final_norm"}
+  # Only the built-in program would derive its betas.
+  options |= {"inner_b1": 0.9, "inner_b2": 0.95}
   options |= {"eval_batch_size": 2}  # as on the island, for the same rounding
   flags = processes.run_flags(
     workdir,

@@ -38,6 +38,7 @@ def test_a_run_is_restored_with_one_learner_more(tmp_path, monkeypatch):
 
   header, *rows = done("restore", f"--workdir={old}", sealed).out.splitlines()
   assert header.split() == ["round", "tokens", "MB", "learners"]
+  rows = [row for row in rows if "restore point" not in row]
   assert all(row.endswith("  0, 1") for row in rows)
   t = int(rows[0].split()[0])
   assert t in (30, 60)
