@@ -210,8 +210,9 @@ class RawObjects:
           functools.partial(_Deletions, batch)
         )
       return
-    operation = _Operation(self, "delete_prefix", prefix, bulk=True)
-    operation.run(lambda store: store.delete_range(_range(prefix)))
+    if not (self.handles and self.place and self.place.delete_files(prefix)):
+      operation = _Operation(self, "delete_prefix", prefix, bulk=True)
+      operation.run(lambda store: store.delete_range(_range(prefix)))
     directory = self.address.directory
     if directory and prefix.endswith("/"):
       # The file driver removes the directories below this one only. One that a
@@ -221,7 +222,7 @@ class RawObjects:
 
   def names(self, prefix: str, deadlines: float = 1.0) -> list[str]:
     """See `Objects`. The listing may take several deadlines."""
-    if self.handles and self.place and prefix.startswith(keys.ANSWERS):
+    if self.handles and self.place:
       if (files := self.place.list_files(prefix)) is not None:
         return files
     bulk = prefix.startswith(parts.ROOT)

@@ -23,6 +23,7 @@ from typing import Any
 
 import tensorstore as ts
 
+from ddiloco.protocol import keys
 from ddiloco.store import aws, errors, interface, opening
 
 LOCK_TIMEOUT_S = 2.0  # then a lock of `lockfile` is looked at ...
@@ -157,23 +158,43 @@ class Place:
     The syncer lists several times a round, and TensorStore takes five times as
     long. With None, that must look into subfolders, or explain an error.
     """
+    if (names := self._select_files(prefix)) is None:
+      return None
+    return sorted(name for name in names if not name.endswith(LOCK_SUFFIX))
+
+  def delete_files(self, prefix: str) -> bool:
+    """Deletes such keys and their lock files; False if TensorStore has to.
+
+    TensorStore opens every entry of the folder to delete a few of them.
+    """
+    if (names := self._select_files(prefix)) is None:
+      return False
+    try:
+      for name in names:
+        os.unlink(f"{self._directory}/{name}")
+    except OSError:
+      return False
+    return True
+
+  def _select_files(self, prefix: str) -> list[str] | None:
+    if not prefix.startswith((keys.ANSWERS, keys.STATES)):
+      return None  # The other folders are small, or seldom searched.
     folder, slash, start = prefix.rpartition("/")
     try:
       with os.scandir(f"{self._directory}/{folder}") as entries:
         found = [x for x in entries if x.name.startswith(start)]
-      if self.fault() or not all(x.is_file() for x in found):
+      if self.fault() or not all(map(os.DirEntry.is_file, found)):
         return None
     except OSError:
       return None
-    names = (x.name for x in found if not x.name.endswith(LOCK_SUFFIX))
-    return sorted(folder + slash + name for name in names)
+    return [folder + slash + x.name for x in found]
 
   def hold(self) -> bool:
     """Holds the directory open once it exists; whether it is held."""
     if self._file is None:
       try:
         file = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY)
-      except (FileNotFoundError, PermissionError):
+      except FileNotFoundError, PermissionError:
         return False  # the driver says more about it
       # An open file keeps the number of the directory from being reused. Two
       # threads may open one each: that is the same directory.

@@ -432,9 +432,24 @@ def test_bad_urls_name_the_remedy(url):
 def test_a_directory_lists_updates_as_it_lists_other_keys(tmp_path):
   exchange = TensorStoreExchange(str(tmp_path))
   assert not exchange.list("answer/")
-  for top in "answer", "other":
+  for top in "answer", "state", "other":
     for name in "10.a", "11.b", "20.c", "21/d":
       exchange.put(f"{top}/{name}", b"x")
     (tmp_path / top / "12.e.__lock").touch()
     assert exchange.list(f"{top}/1") == [f"{top}/10.a", f"{top}/11.b"]
     assert exchange.list(f"{top}/2") == [f"{top}/20.c", f"{top}/21/d"]
+
+
+@pytest.mark.parametrize("top", ["answer", "state", "other"])
+def test_a_directory_deletes_a_prefix_with_its_lock_files(tmp_path, top):
+  exchange = TensorStoreExchange(str(tmp_path))
+  for name in "10.a", "10.b", "11.c", "20.d", "20.e/f":
+    exchange.put(f"{top}/{name}", b"x")
+  (tmp_path / top / "10.g.__lock").touch()
+  exchange.delete_prefix(f"{top}/10.")
+  exchange.delete_prefix(f"{top}/20.")
+  left = [x.name for x in (tmp_path / top).rglob("*") if x.is_file()]
+  assert left == ["11.c"]
+  tmp_path.rename(tmp_path.with_suffix(".moved"))
+  with pytest.raises(ExchangeError, match="is gone"):
+    exchange.delete_prefix(f"{top}/11.")
