@@ -17,9 +17,8 @@ import signal
 import subprocess
 import sys
 import warnings
+import weakref
 from typing import Any, TextIO
-
-import psutil
 
 from ddiloco import _shipped
 from ddiloco.engine.version import code_version
@@ -40,8 +39,10 @@ class Fork:
     """Takes a child of the warm process."""
     self.pid = pid
     self.returncode: int | None = None
-    # It notices a reused ID. Some builds of Python lack `os.pidfd_open`.
-    self._warm, self._process = warm, psutil.Process(pid)
+    # An open file never shows a later process with the same ID. Some builds of
+    # Python lack `os.pidfd_open`, and psutil is too slow for frequent polls.
+    self._warm, self._stat = warm, os.open(f"/proc/{pid}/stat", os.O_RDONLY)
+    weakref.finalize(self, os.close, self._stat)
 
   def poll(self) -> int | None:
     """Its exit code, once it has ended."""
@@ -55,18 +56,17 @@ class Fork:
   def send_signal(self, number: int) -> None:
     """Sends a signal, unless it has ended."""
     if self.poll() is None:
-      with contextlib.suppress(psutil.NoSuchProcess):
-        self._process.send_signal(number)
+      with contextlib.suppress(ProcessLookupError):
+        os.kill(self.pid, number)
 
   def _has_ended(self) -> bool:
     """Whether all its threads have ended, so that waiting cannot block."""
-    process = self._process
     try:
-      return not process.is_running() or (
-        process.status() == psutil.STATUS_ZOMBIE and process.num_threads() == 1
-      )
-    except psutil.NoSuchProcess:
+      fields = os.pread(self._stat, 4096, 0).rpartition(b")")[2].split()
+    except ProcessLookupError:
       return True
+    state, threads = fields[0], int(fields[17])
+    return state in (b"Z", b"X") and threads <= 1
 
 
 class Warm:
@@ -91,7 +91,7 @@ class Warm:
         self._start()
       request = child.arguments, environment, str(child.log), child.niceness
       return Fork(self, self.ask(request))
-    except (OSError, ValueError, psutil.NoSuchProcess):
+    except (OSError, ValueError):
       return start_here(child)
 
   def close(self) -> None:
