@@ -124,6 +124,14 @@ $(VENV)/gpu/.cudnn: $(VENV)/gpu/.installed
 	@.ci/install-conda "$(abspath $(@D))/driver" cuda-compat=12.9.1
 	@touch "$@"
 
+# Two benchmarks compare with torchft, which has no build for a later Python.
+# It imports the LoggingHandler that opentelemetry-sdk 1.40 has removed.
+.venv/torchft:
+	python3.13 -m venv "$@"
+	"$@/bin/python" -m pip install --quiet torchft-nightly \
+	  'opentelemetry-sdk<1.40' $(filter torch==%,$(TESTED_WITH_torch)) \
+	  msgspec numpy || { rm -r "$@"; exit 1; }
+
 # The tests pass flags of this release to the server.
 SEAWEEDFS := $(VENV)/seaweedfs
 $(SEAWEEDFS)/bin/weed: | $(STAMP)

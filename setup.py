@@ -122,13 +122,11 @@ setuptools.setup(
       "transformers",
     ],
     "parquet": ["pyarrow>=22.0.0"],
-    # What experiments.perf.peers compares with.
+    # What experiments.perf.peers compares with. The Makefile installs torchft.
     "peers": [
       "drjax>=0.2.1",
       "gradientmail[s3,torch]",
-      "opentelemetry-sdk<1.40",  # torchft imports its LoggingHandler
       "torch",
-      "torchft-nightly",
       "flask",
       "flask-cors",
       "moto[s3]",

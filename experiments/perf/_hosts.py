@@ -13,6 +13,8 @@ from collections.abc import Sequence
 
 import msgspec
 
+from experiments.perf import _torchft
+
 INTERVAL = 24  # H, as `ddiloco.join` has it
 _PHASE_MAX_S = 1800
 
@@ -120,9 +122,10 @@ class Host:
     variables = {"XDG_CACHE_HOME": str(folder)}
     if job.checkout:  # for the syncer's process
       variables["PYTHONPATH"] = job.checkout
+    python = _torchft.PYTHON if job.system == "torchft" else sys.executable
     with self._output.open("w") as output:
       self.process = subprocess.Popen(
-        [sys.executable, "-m", module, argument.decode()],
+        [python, "-m", module, argument.decode()],
         stdout=output,
         env=os.environ | variables,
         process_group=0,

@@ -1,6 +1,6 @@
 """Compares what a host pays with ddiloco and with torchft, for a real model.
 
-  pip install '.[peers]'
+  pip install '.[torch]' && make .venv/torchft  # needs python3.13
   python -m experiments.perf.peer_hosts [--output=peer_hosts.json]
 
 Two hosts train the bf16 PyTorch tensors of SmolLM2-135M, or of its LoRA
@@ -8,7 +8,8 @@ adapters of rank 8. A step adds noise to a sixteenth of each tensor and then
 sleeps. ddiloco has all defaults of `ddiloco.join`, so each host starts a
 syncer, of which one is active. The store is a directory. torchft has the same
 H = 24 and overlap of 2 steps, which allows it only 8 fragments. It has outer
-momentum too, and keeps and sends everything in bf16.
+momentum too, and keeps and sends everything in bf16. It runs on Python 3.13,
+because it has no build for 3.14.
 
 - The start lasts from importing the library until the first step can begin,
   with an empty compilation cache. torchft copies its first host's model later.
@@ -34,9 +35,7 @@ tensor. Three syncs include only some full versions.
 """
 
 import contextlib
-import importlib.metadata
 import pathlib
-import sys
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
@@ -45,7 +44,7 @@ from msgspec.structs import replace
 
 import ddiloco
 from ddiloco.config import Config
-from experiments.perf import _hosts
+from experiments.perf import _hosts, _torchft
 from experiments.perf._hosts import INTERVAL, Host, Job, Mark, Model
 from experiments.perf.targets import Table, Target, command
 
@@ -81,11 +80,7 @@ def _run(
   with contextlib.ExitStack() as stack:
     place = str(folder / "run")
     if system == "torchft":
-      from torchft.coordination import LighthouseServer
-
-      lighthouse = LighthouseServer("127.0.0.1:0", _HOSTS, 30_000, 10, 30_000)
-      stack.callback(lighthouse.shutdown)
-      place = f"http://127.0.0.1:{lighthouse.address().rpartition(':')[2]}"
+      place, _ = stack.enter_context(_torchft.run_lighthouse(_HOSTS, 30))
     steady = _STEADY_ROUND if system == "ddiloco" else 2 * INTERVAL
     rounds = INTERVAL, steady + case.syncs * INTERVAL
     job = Job(system, case.model, str(folder), place, case.step_s, *rounds)
@@ -138,10 +133,7 @@ def _summarize(
 
 
 def _measure(folder: pathlib.Path) -> Iterator[Target | Table]:
-  try:
-    peer = f"torchft {importlib.metadata.version('torchft-nightly')}"
-  except importlib.metadata.PackageNotFoundError as error:
-    sys.exit(f"error: {error}. Install it: pip install '.[peers]'")
+  peer = f"torchft {_torchft.read_version()}"
   for i, case in enumerate(_CASES):
     active, standby = _run("ddiloco", case, folder / f"ddiloco-{i}")
     first, second = _run("torchft", case, folder / f"torchft-{i}")

@@ -1,6 +1,6 @@
 """Compares ddiloco with three other libraries, with and without failures.
 
-  pip install '.[peers]'
+  pip install '.[peers]' && make .venv/torchft  # needs python3.13
   python -m experiments.perf.peers [--output=peers.json]
 
 Three learners synchronize 0.5 M or 52 M parameters in 8 fragments, with H = 24
@@ -60,6 +60,7 @@ import numpy as np
 
 import ddiloco
 from ddiloco.checks.chaos import s3
+from experiments.perf import _torchft
 from experiments.perf import peer_loops as loops
 from experiments.perf.targets import Label, Table, Target, command
 
@@ -91,12 +92,10 @@ class Run(contextlib.ExitStack):
     if self._system == "drjax":
       self.learners = [self._loop(0)]
     elif self._system == "torchft":
-      from torchft.coordination import LighthouseServer
-
-      dead_ms = round(1e3 * self.case.lease_s)
-      lighthouse = LighthouseServer("[::]:0", 2, dead_ms, 10, dead_ms)
-      self.callback(lighthouse.shutdown)
-      self._start_learners(lighthouse.address())
+      lighthouse = _torchft.run_lighthouse(2, self.case.lease_s)
+      address, process = self.enter_context(lighthouse)
+      self._processes.append(process)
+      self._start_learners(address)
     else:
       self._start_on_a_store()
     for m in range(len(self.learners)):
@@ -132,7 +131,8 @@ class Run(contextlib.ExitStack):
     out = self.enter_context(open(self._folder / f"{name}.txt", "w"))
     threads = os.environ | {"OMP_NUM_THREADS": "1", "PJRT_NPROC": "1"}
     threads[loops.CASE_VARIABLE] = self.case.name
-    line = [sys.executable, "-m", *map(str, arguments)]
+    python = _torchft.PYTHON if self._system == "torchft" else sys.executable
+    line = [python, "-m", *map(str, arguments)]
     process = self.enter_context(
       subprocess.Popen(line, stdout=out, env=threads)
     )
@@ -166,8 +166,7 @@ class Run(contextlib.ExitStack):
       stat = pathlib.Path(f"/proc/{process.pid}/stat").read_text()
       user, system = stat.rpartition(")")[2].split()[11:13]
       ticks += int(user) + int(system)
-    lighthouse_s = time.process_time() if self._system == "torchft" else 0
-    return ticks / os.sysconf("SC_CLK_TCK") + lighthouse_s
+    return ticks / os.sysconf("SC_CLK_TCK")
 
   def steps(self, learner: int, since_s: float = 0.0) -> np.ndarray:
     """What a learner has printed, [3, steps]."""
@@ -273,12 +272,17 @@ def _compare(
 
 def measure(folder: pathlib.Path) -> Iterator[Target | Table]:
   """A table for each case, with a column for each system."""
+  # The metadata of an editable install may be that of an earlier version.
+  known = {
+    "ddiloco": ddiloco.__version__,
+    "torchft-nightly": _torchft.read_version(),
+  }
   try:
-    names = [f"{x} {importlib.metadata.version(x)}" for x in _PACKAGES]
+    names = [
+      f"{x} {known.get(x) or importlib.metadata.version(x)}" for x in _PACKAGES
+    ]
   except importlib.metadata.PackageNotFoundError as error:
     sys.exit(f"error: {error}. Run: pip install '.[peers]'")
-  # The metadata of an editable install may be that of an earlier version.
-  names[0] = f"ddiloco {ddiloco.__version__}"
   names.append(f"{names[0]} with PyTorch")
   for case in loops.CASES.values():
     columns = {}
