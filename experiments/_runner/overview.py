@@ -50,9 +50,9 @@ settings than its command gives them.
 10. **A learner sends a quarter of torchft's bytes, but costs its host more.**
     In [one run with stand-in steps](../perf/README.md#peer_hosts), the host
     with the active syncer sends about 1.5 times as many as torchft. A host
-    uses 1.2 to 6.4 times the CPU time, 1.8 to 3 times as much to start, and
-    more memory. The pause between steps is 1.04 times torchft's for
-    SmolLM2-135M, and 0.78 times for its adapters. Expect a worse ratio on a
+    uses 1 to 5.6 times the CPU time, 3 to 7.5 times as much to start, and
+    more memory. The pause between steps is 0.66 times torchft's for
+    SmolLM2-135M, and 0.56 times for its adapters. Expect a worse ratio on a
     GPU, which idles while ddiloco encodes on the CPU.
 11. **A run of 12 B parameters has only been rehearsed, scaled down.** With a
     stand-in for the model and [links of 2 Gbit/s](../flagship/README.md), all

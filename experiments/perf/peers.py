@@ -32,8 +32,8 @@ Not all figures are comparable:
 - Lost steps are the difference between two periods, so they are uncertain by
   one step, and can be negative.
 
-The published figures are from one run, with JAX 0.12. Those of ddiloco with
-PyTorch are in none of the ratios.
+The published figures are from one run. Those of ddiloco with PyTorch are in
+none of the ratios. torchft runs on Python 3.13, as it has no build for 3.14.
 
 - ddiloco needs less CPU time than gradientmail, but more than torchft, which
   encodes nothing.

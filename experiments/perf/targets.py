@@ -135,8 +135,8 @@ def page() -> str:
     "# Speed\n\n"
     "These figures are from two logical CPUs, without an accelerator. The "
     "machines are\nshared, so times differ by up to a quarter between runs.\n\n"
-    "Each section names the machine and the version of the code. All but "
-    "`peers`\nused JAX 0.10.2, which is older than the required one. The\n"
+    "Each section names the machine and the version of the code. `cores` and\n"
+    "`training` used JAX 0.10.2, which is older than the required one. The\n"
     "[glossary](../../docs/explanation/glossary.md) explains the terms.\n"
   ]
   names = {x.stem for x in HERE.glob("results/*.json")}
