@@ -38,7 +38,7 @@ if typing.TYPE_CHECKING:
     ExchangeRefused,
   )
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"
 __all__ = [
   "Comparison",
   "Config",

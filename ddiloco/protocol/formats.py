@@ -47,6 +47,7 @@ RELEASES: Mapping[int, str] = {
   15: "0.8.0",
   16: "0.9.0",
   17: "0.10.0",
+  18: "0.11.0",
 }
 
 Json = Any  # what `json.loads` returns
@@ -80,7 +81,7 @@ _CONVERSIONS: Mapping[int, _Conversion] = {
   9: _Conversion(
     old_formats.upgraded_from_format9, old_formats.commit_as_format9
   ),
-  **{number: _make_marking(number) for number in range(10, 17)},
+  **{number: _make_marking(number) for number in range(10, 18)},
 }
 
 

@@ -205,7 +205,7 @@ class Genesis(Frozen):
 class StoredAs(Frozen):
   """How an earlier release stored a commit, which its digest depends on."""
 
-  format: Literal[4, 9, 10, 11, 12, 13, 14, 15, 16]
+  format: Literal[4, 9, 10, 11, 12, 13, 14, 15, 16, 17]
   vector_clock: tuple[tuple[str, int], ...] = ()  # of format 4
 
 

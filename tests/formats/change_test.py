@@ -26,7 +26,7 @@ def test_every_format_has_a_release_a_conversion_and_a_stored_run():
   assert list(runs.EXPECTED) == [*earlier, current], ADVICE
   allowed = typing.get_args(typing.get_type_hints(StoredAs)["format"])
   assert list(allowed) == earlier, ADVICE
-  assert earlier[:9] == [4, 9, 10, 11, 12, 13, 14, 15, 16]
+  assert earlier[:10] == [4, 9, 10, 11, 12, 13, 14, 15, 16, 17]
 
 
 def test_releases_of_different_formats_have_different_versions():

@@ -160,7 +160,8 @@ def test_a_resumed_run_keeps_its_state_and_history(
     pytest.param(13, "--round=48", marks=pytest.mark.long),
     pytest.param(14, "--round=48", marks=pytest.mark.long),
     pytest.param(15, "--round=48", marks=pytest.mark.long),
-    (16, "--round=48"),
+    pytest.param(16, "--round=48", marks=pytest.mark.long),
+    (17, "--round=48"),
   ],
 )
 def test_a_run_is_restored(number, which, tmp_path):
