@@ -28,7 +28,7 @@ from ddiloco.loop import leaves as leaves_lib
 from ddiloco.loop import place as place_lib
 from ddiloco.loop.advice import Change
 from ddiloco.loop.buffers import Buffers
-from ddiloco.loop.first_steps import FirstSteps, is_deleted
+from ddiloco.loop.first_steps import is_deleted
 from ddiloco.loop.hosts import Hosts
 from ddiloco.loop.leaves import InPlaceModel
 from ddiloco.loop.observers import LoopStep, Observer
@@ -160,7 +160,7 @@ class Island:
     self._is_in_block = False
     self._late_steps = 0  # after the run's stop
     self._has_overstepped = False  # Such steps have changed the final model.
-    self._first_steps: FirstSteps | None = None
+    self._joined: leaves_lib.Leaves = {}  # that may replace the first step's
     self._has_read = False  # whether the loop has asked for `params`
     self._has_checked_state = False
 
@@ -242,7 +242,7 @@ class Island:
       role.start()
     self._thread_id = threading.get_ident()
     if not role.over:
-      self._watch_first_steps()
+      self._watch_first_step()
     if not self._entered:
       _close_at_exit(self)
     if self._setup is not None:
@@ -253,19 +253,15 @@ class Island:
       self._note_weights()
     return self
 
-  def _watch_first_steps(self) -> None:
+  def _watch_first_step(self) -> None:
     role = self._role
-    is_new = role.round < role.interval_steps
     if self._model is not None:
-      self._model.watch(is_new=is_new)
-      return
-    self._first_steps = FirstSteps(
-      role.tree,
-      role.leaves,
-      self._wait,
-      is_new=is_new,
-      is_replaced=role.replaced,
-    )
+      self._model.watch(is_new=role.is_new)
+    elif role.replaced:
+      self._joined = {
+        name: x.copy() if isinstance(x := role.leaves[name], np.ndarray) else x
+        for name in role.tree.merged
+      }
 
   def _replaces(self, other: "Island") -> bool:
     ours, theirs = (
@@ -329,8 +325,7 @@ class Island:
       return self._step(params, tokens, loss, opt_state)
     leaves = self._model.list_leaves(params)
     loss = self._model.finish_step(loss)
-    with self._telling_ranks():
-      is_undone = self._model.undo_restore()
+    is_undone = self._model.undo_restore(is_replaced=self._role.replaced)
     self._step(leaves, tokens, None if is_undone else loss, opt_state)
     return params
 
@@ -365,28 +360,31 @@ class Island:
     # A notebook's cell that is interrupted here can be run again.
     with self._working(harmless=(KeyboardInterrupt,)):
       means = self._pace.step(role.leaves, leaves, metrics)
-    if self._first_steps is not None:
-      with self._working():
-        kept = self._first_steps.review(leaves, has_read=self._has_read)
-      if self._first_steps.is_finished:
-        self._first_steps = None
-      if kept:
-        leaves |= kept
-        params = role.tree.build(leaves)
+    if kept := self._undo_restore():
+      leaves |= kept
+      params = role.tree.build(leaves)
       if len(kept) == len(role.tree.merged):  # Nothing of the step is left.
         role.leaves = leaves
         self._note_weights()
         return params
     losses, marker = self._pace.take_first_losses(), self._pace.marker
-    step = LoopStep(leaves, int(tokens), means, marker, losses)
-    self._hand_in(step, opt_state)
+    step = LoopStep(leaves, int(tokens), means, marker, losses, opt_state)
+    self._hand_in(step)
     if role.over:
       self.close()
     return params if role.leaves is leaves else role.tree.build(role.leaves)
 
-  def _hand_in(self, step: LoopStep, opt_state: Any) -> None:
+  def _undo_restore(self) -> leaves_lib.Leaves:
+    """Returns the run's leaves with which the first step may not have begun."""
+    joined, self._joined = self._joined, {}
+    if self._has_read and self._role.is_new:  # It may start from a jump.
+      return {}
+    # A step that has donated a leaf has begun with it.
+    return {name: x for name, x in joined.items() if not is_deleted(x)}
+
+  def _hand_in(self, step: LoopStep) -> None:
     role = self._role
-    with self._working(), role.lend(opt_state):
+    with self._working(), role.lend(step.opt_state):
       with self._telling_ranks():
         for observer in self._observers:
           observer.before_step(step)

@@ -89,6 +89,10 @@ class InPlaceLeaf(abc.ABC):
   def measure_sizes(self, index: Index, moment: Moment | None) -> Sizes | None:
     """Returns a piece's gradient sizes, by default from its own optimizer."""
 
+  @abc.abstractmethod
+  def has_stale_copy(self) -> bool:
+    """Whether an optimizer holds a copy of it that `write` does not reach."""
+
   def merge(self, index: Index, values: np.ndarray) -> None:
     """Like `write`, but keeps what float32 cannot show of the old values."""
     self.write(index, values)
@@ -150,15 +154,12 @@ class InPlaceModel(Protocol):
     """Returns a module's tensors that are neither trainable nor at `paths`."""
 
   def watch(self, *, is_new: bool) -> None:
-    """Notes the weights to start from, and begins to notice optimizers.
+    """Begins to notice optimizers. Keeps the weights, unless the run is new."""
 
-    A run `is_new` in its first interval.
-    """
+  def undo_restore(self, *, is_replaced: bool) -> bool:
+    """Puts those back if the first step began elsewhere; says if it did.
 
-  def undo_restore(self) -> bool:
-    """Puts those weights back if a step did not start from them.
-
-    Returns whether that was so, or raises `RuntimeError` for a new run.
+    If no gradient shows that, it assumes so for a model that `is_replaced`.
     """
 
   def stop_watching(self) -> None:

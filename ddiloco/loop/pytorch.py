@@ -3,13 +3,14 @@
 The learner's own arrays stay in host memory. Only the pieces of the fragment
 that is due cross to or from the module's device.
 
-A hook notices weights that the loop loads after it has joined. It compares them
-when the first gradient is computed, before any optimizer has changed them.
-`first_steps` explains what follows. In a new run, most values must have jumped,
-because some layers initialize themselves.
+In a run that is under way, a hook notices weights that the loop loads after it
+has joined. It compares them when the first gradient is computed, before any
+optimizer has changed them.
 """
 
 import collections
+import gc
+import inspect
 import operator
 import re
 import types
@@ -28,74 +29,37 @@ from torch.utils.hooks import unserializable_hook
 from ddiloco.algo.fragments import named_leaves
 from ddiloco.algo.importance import Sizes
 from ddiloco.config import ConfigError
-from ddiloco.loop import advice, first_steps, torch_moments, torch_tensors
+from ddiloco.loop import advice, torch_moments, torch_tensors
 from ddiloco.loop.buffers import Buffers
 from ddiloco.loop.leaves import Index, InPlaceLeaf, Moment
 from ddiloco.loop.torch_tensors import OptimizerCopies
 
 
 class RestoreCheck:
-  """Keeps the run's weights in host memory until a step has counted."""
+  """Keeps the run's weights in host memory until the first step has ended."""
 
-  def __init__(
-    self, tensors: Mapping[str, torch.Tensor], *, is_new: bool
-  ) -> None:
+  def __init__(self, tensors: Mapping[str, torch.Tensor]) -> None:
     """Takes the tensors by their paths, once they have the run's values."""
-    self._tensors, self._is_new = tensors, is_new
-    self._is_restored: bool | None = None  # None: there was no gradient yet
-    self._is_on_trial = False
+    self._tensors = tensors
+    self.is_restored: bool | None = None  # None: there was no gradient yet
     hook = unserializable_hook(lambda _: self._compare())
     trained = [x for x in tensors.values() if x.requires_grad]
     self._hooks = [x.register_hook(hook) for x in trained]
-    self._joined = {
-      path: x.detach().to("cpu", copy=True)
-      for path, x in tensors.items()
-      if trained
+    self.joined = {
+      k: x.detach().to("cpu", copy=True) for k, x in tensors.items()
     }
 
-  @property
-  def is_finished(self) -> bool:
-    """Whether no more steps need a review."""
-    return not self._hooks
-
   def _compare(self) -> None:
-    if self._is_restored is not None:
-      return
-    self._is_restored, changed, total = False, 0, 0
-    for path, joined in self._joined.items():
-      now = self._tensors[path].detach().cpu()
-      if now.shape != joined.shape:  # The step's error names that.
-        return
-      is_changed = now != (before := joined.to(now.dtype))
-      if self._is_new and is_changed.any():
-        is_far = (now - before).abs() > first_steps.FAR * now.abs()
-        is_changed = is_far & (now != 0)
-      changed += int(is_changed.count_nonzero())
-      total += now.numel()
-    self._is_restored = 2 * changed > total if self._is_new else changed > 0
+    if self.is_restored is None:
+      self.is_restored = not all(
+        x.detach().cpu().equal(self.joined[path].to(x.dtype))
+        for path, x in self._tensors.items()
+      )
 
-  def review(self) -> dict[str, torch.Tensor]:
-    """Returns the weights that replace a step's; none if the step counts.
-
-    Raises:
-      RuntimeError: the loop has loaded weights that a new run would lose.
-    """
-    is_restored, self._is_restored = self._is_restored, None
-    joined, was_on_trial = self._joined, self._is_on_trial
-    if was_on_trial and is_restored is None:  # The loop has skipped a batch.
-      return {}
-    self._is_on_trial = bool(is_restored) and self._is_new and not was_on_trial
-    if not self._is_on_trial:
-      self.finish()
-    if was_on_trial and not is_restored:
-      raise first_steps.make_error()
-    return joined if is_restored and not was_on_trial else {}
-
-  def finish(self) -> None:
-    """Removes the hooks, and frees the weights."""
+  def remove_hooks(self) -> None:
+    """Lets the weights be freed."""
     for hook in self._hooks:
       hook.remove()
-    self._hooks, self._joined, self._is_on_trial = [], {}, False
 
 
 _DTYPES = {
@@ -112,6 +76,7 @@ _UNSUPPORTED = {
   "FSDPModule": "FSDP",
   "DeepSpeedEngine": "DeepSpeed",
 }
+_IGNORED = "_ddp_params_and_buffers_to_ignore"
 _PLAIN_TYPES = torch.Tensor, torch.nn.Parameter
 _Bounds = tuple[tuple[int | None, int | None], ...]  # of an index
 _KEPT_BYTES_MAX = 1 << 18  # of a tensor whose view outlives a step
@@ -169,6 +134,24 @@ class _Leaf(InPlaceLeaf):
       moment = self._copies.find_moment(self._path) if self._copies else None
     return moment and torch_moments.measure(moment, self.shape, index)
 
+  def has_stale_copy(self) -> bool:
+    own = self.tensor.detach()
+    known = self._copies.list_copies(self._path) if self._copies else []
+    reached = {x.untyped_storage().data_ptr() for x in (own, *known)}
+    held = [
+      (
+        [x["params"] for x in optimizer.param_groups],
+        [*optimizer.state.values()],
+      )
+      for optimizer in _list_instances(torch.optim.Optimizer)
+    ]
+    return any(
+      _contains(x.detach(), own)
+      for x in jax.tree.leaves(held)
+      if type(x) in _PLAIN_TYPES and x.layout == torch.strided
+      if x.untyped_storage().data_ptr() not in reached
+    )
+
   def write(self, index: Index, values: np.ndarray) -> None:
     self._write(index, _view(values))
 
@@ -195,6 +178,23 @@ class _Leaf(InPlaceLeaf):
     if self._written is not None:
       bounds = tuple((part.start, part.stop) for part in index)
       self._written[self._path, bounds] = None
+
+
+def _contains(buffer: torch.Tensor, weight: torch.Tensor) -> bool:
+  """Whether a part of a buffer rounds to the weight, as in flat masters."""
+  size = weight.numel()
+  if buffer.numel() < size or not weight.any():
+    return False
+  values, part = buffer.reshape(-1).cpu().to(weight.dtype), weight.cpu().ravel()
+  peak = int(part.abs().argmax())
+  starts = (values[peak:] == part[peak]).nonzero().ravel().tolist()
+  return any(values[i : i + size].equal(part) for i in starts)
+
+
+def _list_instances[Kind](kind: type[Kind]) -> list[Kind]:
+  """Finds the objects of a class, except those that `gc.freeze` has hidden."""
+  # `isinstance` would wake lazy proxies.
+  return [x for x in gc.get_objects() if issubclass(type(x), kind)]
 
 
 def _shift(copy: torch.Tensor, old: torch.Tensor, new: torch.Tensor) -> None:
@@ -354,6 +354,7 @@ class TorchModel:
     self._leaves: dict[str, _Leaf] = {}
     group = _find_group(params, collective)
     self.group = None if group is None else _Replicas(group, self._leaves)
+    self._ignored = set() if group is None else _find_ignored(params)
     self._was_trainable: dict[str, bool] = {}  # at the join
     self._restore_check: RestoreCheck | None = None
     self._copies = OptimizerCopies(self._leaves)
@@ -376,9 +377,20 @@ class TorchModel:
       leaf = self._leaves.get(path)
       if leaf is None or leaf.tensor is not tensor:
         _check_tensor(path, tensor)
+        self._check_replicated(path, tensor)
         leaf = self._leaves[path] = _Leaf(path, tensor, written, self._copies)
       leaves[path] = leaf
     return leaves
+
+  def _check_replicated(self, path: str, tensor: torch.Tensor) -> None:
+    if id(tensor) in self._ignored:
+      raise ConfigError(
+        f"DistributedDataParallel ignores the parameter {path!r}, as for an "
+        "expert, but the ranks of a learner all get the first one's values. "
+        "Let it synchronize that parameter. Or pass ddiloco.join and "
+        "island.step a dict of only the other parameters, and save each "
+        "rank's own yourself: they are then not merged."
+      )
 
   def _check_trainable(self, params: object, paths: Collection[str]) -> None:
     """Raises if nothing is trained, or if `requires_grad` has changed."""
@@ -430,35 +442,39 @@ class TorchModel:
     if not isinstance(self.params, torch.nn.Module):
       return {}
     leaves = self.list_stored(paths or self._leaves)
-    merged = [leaf.tensor for leaf in leaves.values()]
-    return torch_tensors.list_buffers(_unwrap(self.params), merged, _make_path)
+    module, merged = _unwrap(self.params), [x.tensor for x in leaves.values()]
+    found = torch_tensors.list_buffers(module, merged, _make_path)
+    if self.group is not None and not self.group.leads:  # It keeps its own.
+      for name, tensor in (*module.named_parameters(), *module.named_buffers()):
+        if id(tensor) in self._ignored:
+          found.pop(_make_path(name), None)
+    return found
 
   def watch(self, *, is_new: bool) -> None:
     """See `Model`."""
     self._copies.watch()
-    if self.group is None or self.group.leads:
+    if not is_new and (self.group is None or self.group.leads):
       tensors = {path: leaf.tensor for path, leaf in self._leaves.items()}
-      self._restore_check = RestoreCheck(tensors, is_new=is_new)
+      self._restore_check = RestoreCheck(tensors)
 
-  def undo_restore(self) -> bool:
+  def undo_restore(self, *, is_replaced: bool) -> bool:
     """See `Model`."""
-    if (check := self._restore_check) is None:
+    check, self._restore_check = self._restore_check, None
+    if check is None:
       return False
-    weights = check.review()
-    is_moved = any(leaf.is_moved for leaf in self._leaves.values())
-    if is_moved and self._copies.has_masters:
-      check.finish()  # Masters from before the join explain the jump.
-    if check.is_finished:
-      self._restore_check = None
-    for path, tensor in weights.items():
+    check.remove_hooks()
+    is_restored = (
+      is_replaced if check.is_restored is None else check.is_restored
+    )
+    for path, tensor in check.joined.items() if is_restored else ():
       self._leaves[path].assign(tensor.float().numpy())
-    return bool(weights)
+    return is_restored
 
   def stop_watching(self) -> None:
     """See `Model`."""
     self._copies.stop_watching()
     if self._restore_check is not None:
-      self._restore_check.finish()
+      self._restore_check.remove_hooks()
     self._restore_check = None
 
   def sample(self, leaves: Sequence[InPlaceLeaf]) -> Callable[[], bytes]:
@@ -549,6 +565,21 @@ def _check_tensor(path: str, tensor: object) -> None:
     f"the parameter {path!r} is {fault}, which ddiloco does not support. Give "
     "each process whole, dense, floating-point parameters, or freeze this one."
   )
+
+
+def _find_ignored(params: object) -> set[int]:
+  """Returns the IDs of the tensors that DistributedDataParallel leaves alone.
+
+  The module that names them need not be the one that the loop has passed.
+  """
+  own = params.modules() if isinstance(params, torch.nn.Module) else ()
+  return {
+    id(tensor)
+    for module in (*own, *_list_instances(torch.nn.Module))
+    if inspect.getattr_static(module, _IGNORED, None)
+    for name, tensor in (*module.named_parameters(), *module.named_buffers())
+    if name in getattr(module, _IGNORED)
+  }
 
 
 def _find_group(

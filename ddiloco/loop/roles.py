@@ -53,11 +53,13 @@ from ddiloco.loop import (
   trainer,
 )
 from ddiloco.loop import leaves as leaves_lib
-from ddiloco.loop.advice import BatchCheck, BoundCheck, LossCheck, WriteCheck
+from ddiloco.loop.advice import BatchCheck, BoundCheck, LossCheck
+from ddiloco.loop.first_steps import JumpCheck
 from ddiloco.loop.hosts import Hosts, LoopFollower, expect
 from ddiloco.loop.keeper import BufferKeeper
 from ddiloco.loop.last_weights import Offer
 from ddiloco.loop.leaves import InPlaceLeaf, Leaves, ProcessGroup, Tree
+from ddiloco.loop.masters import MasterCheck
 from ddiloco.loop.observers import LoopStep, Observer
 from ddiloco.loop.program import OwnCompute, Tensors
 from ddiloco.loop.running import LoopRunner
@@ -95,6 +97,11 @@ class Role(abc.ABC):
     self._has_stepped = False
     # Returns the model's tensors that are outside the tree.
     self.list_buffers: Callable[[], buffers.Buffers] = dict
+
+  @property
+  def is_new(self) -> bool:
+    """Whether the run is in its first interval."""
+    return self.round < self.interval_steps
 
   @abc.abstractmethod
   def start(self) -> None:
@@ -238,14 +245,15 @@ class Role(abc.ABC):
     )
 
   def _hand_in(
-    self, leaves: Leaves, tokens: int, metrics: dict[str, float]
+    self, step: LoopStep, tokens: int, taken: messages.StepTaken
   ) -> None:
     # The old ones are freed before any thread is woken: each array that goes
     # lets other threads run first.
-    self.leaves = leaves
+    self.leaves = step.leaves
     self._has_stepped = True
     turn = self._compute.turn
-    turn.tensors, turn.tokens, turn.metrics = leaves, tokens, metrics
+    turn.tensors, turn.tokens, turn.metrics = step.leaves, tokens, step.metrics
+    turn.bounds, turn.holds_weights = taken.bounds, taken.holds_weights
 
   def _plan(self) -> Plan:
     """How to make the run's tensors for the loop's present leaves."""
@@ -302,6 +310,7 @@ class LeaderRole(Role):
   """The process that runs the learner."""
 
   _keeper: BufferKeeper
+  _masters: MasterCheck
 
   def __init__(
     self,
@@ -421,11 +430,16 @@ class LeaderRole(Role):
     exchange, state = self._setup.exchange, self._runner.state
     learner = state.learner
     shapes = {name: self.tree.shapes[name] for name in self.tree.merged}
+    self._masters.note_join(self.leaves)
+    watched = self.tree.merged if self.is_new or not self.replaced else []
+    # By then it has missed two versions, which replace its weights.
+    late = self.round + 2 * self.interval_steps
     return [
+      JumpCheck(self.leaves, watched, lambda: self._runner.state.round >= late),
       BatchCheck(exchange, learner),
       LossCheck(learner),
       BoundCheck(learner, shapes),
-      WriteCheck(learner, shapes),
+      self._masters,
       host_memory.HeapTrimmer(4 * sum(map(math.prod, shapes.values()))),
       ShareLog(),
       last_weights.Sweeper(exchange, self.config, state.seen),
@@ -471,6 +485,7 @@ class LeaderRole(Role):
     tensors = self._tensors()
     summaries = self._summarize_buffers()
     self._keeper = BufferKeeper(self, summaries)
+    self._masters = MasterCheck({x: self.leaves[x] for x in self.tree.merged})
     layout = loading.lay_out(config, tensors)
     if genesis is not None:
       startup.check_genesis(genesis, config, layout)
@@ -533,9 +548,9 @@ class LeaderRole(Role):
     """See `Role`."""
     self.leaves, tokens = step.leaves, step.tokens + self._held_tokens
     if self._keeper.count_step(self._setup.exchange, self.round):
-      self._held_tokens, self._compute.turn.bounds = 0, step.bounds
-      self._send(messages.StepTaken(step.bounds))
-      self._hand_in(step.leaves, tokens, step.metrics)
+      self._held_tokens = 0
+      self._send(taken := messages.StepTaken(step.bounds, step.holds_weights))
+      self._hand_in(step, tokens, taken)
       self._runner.step(tokens)
       self.leaves = self._compute.leaves
     else:
@@ -825,8 +840,7 @@ class FollowerRole(Role):
     self.leaves = step.leaves
     if isinstance(message := self._follow(), messages.ResumeLoop):
       return  # The leader holds this step back.
-    self._compute.turn.bounds = expect(message, messages.StepTaken).bounds
-    self._hand_in(step.leaves, step.tokens, step.metrics)
+    self._hand_in(step, step.tokens, expect(message, messages.StepTaken))
     self._follower.arrays.finish(cast(StepResult, self._compute.turn))
     self._end_turn()
     self.leaves = self._compute.leaves

@@ -12,7 +12,6 @@ from tests.frameworks.common import SETTINGS
 torch = pytest.importorskip("torch")
 nn = torch.nn
 pytestmark = pytest.mark.torch
-ERROR = "overwritten between ddiloco.join and the first step"
 
 
 def make_model(seed=0, dtype=torch.bfloat16):
@@ -110,7 +109,7 @@ class Joined:
   def step(self, optimizer):
     take_step(self.model.params, optimizer)
     self.model.finish_step(None)
-    return self.model.undo_restore()
+    return self.model.undo_restore(is_replaced=True)
 
 
 def make_run(dtype):
@@ -166,23 +165,39 @@ def test_a_restore_after_the_join_never_reaches_the_run(share):
   assert flatten(model).equal(flatten(run))
 
 
-@pytest.mark.parametrize("is_repeated", [False, True])
-def test_a_new_run_raises_for_loaded_weights_but_not_for_clipping(is_repeated):
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_step_without_gradients_counts_unless_it_may_undo_a_join(is_replaced):
   model = make_model()
-  optimizer = torch.optim.SGD(model.parameters(), 0.1)
-  joined = Joined(model, is_new=True)
+  joined = Joined(model)
+  model.load_state_dict(make_model(2).state_dict())
+  assert joined.model.undo_restore(is_replaced=is_replaced) == is_replaced
+  assert flatten(model).equal(flatten(make_model(0 if is_replaced else 2)))
 
-  def train():
-    for t in range(4):
-      for x in model.parameters() if is_repeated or not t else ():
-        x.data.clamp_(-0.01, 0.01)
-      joined.step(optimizer)
 
-  if is_repeated:
-    train()
-  else:
-    with pytest.raises(RuntimeError, match=ERROR):
-      train()
+class FlatMasters:
+  """Steps one vector in float32, which the merges do not reach."""
+
+  def __init__(self, weights, rate):
+    self.weights = list(weights)
+    self.master = nn.utils.parameters_to_vector(self.weights).detach().float()
+    self.inner = torch.optim.SGD([self.master], rate)
+
+  def step(self):
+    self.master.grad = torch.cat([x.grad.ravel() for x in self.weights]).float()
+    self.inner.step()
+    parts = self.master.split([x.numel() for x in self.weights])
+    for x, part in zip(self.weights, parts, strict=True):
+      x.data.copy_(part.view_as(x))
+
+
+@pytest.mark.parametrize(
+  "kind", [torch.optim.Adam, SeparateMasters, StateMasters, FlatMasters]
+)
+def test_only_a_copy_that_merges_miss_is_stale(kind):
+  model = make_model()
+  optimizer, joined = kind(model.parameters(), 1e-3), Joined(model)
+  joined.step(optimizer)
+  assert joined.leaves["2/weight"].has_stale_copy() == (kind is FlatMasters)
 
 
 def test_float64_steps_add_up_and_a_bound_reaches_the_masters():
@@ -235,12 +250,13 @@ def test_learners_with_copies_learn_from_each_other(tmp_path, kind, dtype):
 
 @pytest.mark.live
 @pytest.mark.slow
-def test_pretrained_weights_after_the_join_of_a_new_run_raise(tmp_path):
-  model = make_model()
-  optimizer = torch.optim.SGD(model.parameters(), 0.01)
-  joined = ddiloco.join(tmp_path, model, **SETTINGS)
-  with pytest.raises(RuntimeError, match=ERROR), joined as island:
-    model.load_state_dict(make_model(1).state_dict())
-    for _ in range(5):
-      take_step(model, optimizer)
-      island.step(model, 64)
+def test_flat_masters_raise_before_they_undo_the_join(tmp_path):
+  models = make_model(), make_model(1)
+  optimizer = FlatMasters(models[1].parameters(), 1e-3)
+  with ddiloco.join(tmp_path, models[0], **SETTINGS):
+    joined = ddiloco.join(tmp_path, models[1], syncer=False)
+    with pytest.raises(RuntimeError, match="its own copy"), joined as island:
+      take_step(models[1], optimizer)
+      island.step(models[1], 64)
+  stored = ddiloco.load_params(tmp_path, like=make_model(2))
+  assert flatten(stored).equal(flatten(make_model()))

@@ -9,7 +9,7 @@ import pytest
 
 import ddiloco
 from ddiloco.loop import advice
-from ddiloco.loop.advice import BoundCheck, WriteCheck
+from ddiloco.loop.advice import BoundCheck
 from ddiloco.loop.observers import LoopStep
 from experiments.studies._own_script import scripts
 from experiments.studies._workloads import program
@@ -104,7 +104,7 @@ def test_it_samples_less_and_less(monkeypatch):
 @pytest.mark.soak
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(1, 13))
-def test_no_drawn_script_gets_a_bound_or_raises(seed):
+def test_no_drawn_script_gets_a_bound(seed):
   """Two learners merge by a step that overshoots their mean."""
   script = scripts.draw(seed)
   learners = [
@@ -112,7 +112,6 @@ def test_no_drawn_script_gets_a_bound_or_raises(seed):
   ]
   states = [x.init() for x in learners]
   anchor, check = states[0].params, BoundCheck(0, states[0].params)
-  writes = WriteCheck(0, {name: x.shape for name, x in anchor.items()})
   for t in range(min(script.rounds, 288)):
     for m, learner in enumerate(learners):
       first = (2 * t + m) * script.batch
@@ -120,7 +119,6 @@ def test_no_drawn_script_gets_a_bound_or_raises(seed):
         states[m], learner.batch(first, script.batch), t
       )
     check.before_step(LoopStep(states[0].params))
-    writes.before_step(LoopStep(states[0].params))
     if t % 8 == 7:
       anchor = jax.tree.map(
         lambda a, x, y: a + 0.7 * (x + y - 2 * a),
@@ -129,7 +127,6 @@ def test_no_drawn_script_gets_a_bound_or_raises(seed):
       )
       states = [x._replace(params=anchor) for x in states]
     check.after_step(LoopStep(states[0].params))
-    writes.after_step(LoopStep(states[0].params))
     assert not check.bounds
 
 

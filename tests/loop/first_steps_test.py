@@ -1,6 +1,6 @@
 """Weights that a JAX loop loads after its join cost neither them nor a run."""
 
-import time
+import itertools
 
 import jax
 import jax.numpy as jnp
@@ -8,99 +8,105 @@ import numpy as np
 import pytest
 
 import ddiloco
-from ddiloco.loop.first_steps import FirstSteps
-from ddiloco.loop.leaves import Tree
+from ddiloco.loop.first_steps import Hold, JumpCheck
+from ddiloco.loop.observers import LoopStep
 from tests.frameworks.common import SETTINGS
+from tests.loop.together import train_alone, train_together
 
-RNG = np.random.default_rng(0)
-START, PRETRAINED = RNG.normal(size=(2, 8, 24)).astype("f4")
-ERROR = "overwritten between ddiloco.join and the first step.*new place"
-
-
-def train(step, convert, load=None, start=START, steps=24, **facts):
-  """Returns the last weights, and the numbers of the steps that were undone."""
-  leaves, undone = {"w": convert(start.copy())}, []
-  tree = Tree(leaves, "", replicated=False, collective=False)
-  facts = {"is_new": True, "is_replaced": False} | facts
-  check = FirstSteps(tree, leaves, jax.block_until_ready, **facts)
-  w = leaves["w"] if load is None else convert(load)
-  for t in range(steps):
-    w = step(w, t)
-    if kept := check.review({"w": w}, has_read=True):
-      w = kept["w"]
-      undone.append(t)
-  assert check.is_finished
-  return np.asarray(w), undone
+START, PRETRAINED = np.random.default_rng(0).normal(size=(2, 32, 32))
+START, PRETRAINED = START.astype("f4"), PRETRAINED.astype("f4")
 
 
-def descend(w, _):
+def descend(w):
   return w - 0.01 * (w - 2)
 
 
-def warm_up(w, t):
-  return w - 0.01 * (t > 4) * (w - 2)
-
-
-def solve(w, t):
-  return 0 * w + PRETRAINED + np.float32(1e-3 * t)
-
-
-@pytest.mark.parametrize("convert", [np.asarray, jnp.asarray])
-@pytest.mark.parametrize("is_replaced", [False, True])
-@pytest.mark.parametrize("step", [descend, warm_up])
-def test_pretrained_weights_in_a_new_run_raise(convert, is_replaced, step):
-  with pytest.raises(RuntimeError, match=ERROR):
-    train(step, convert, PRETRAINED, is_replaced=is_replaced)
+def list_holds(convert, start, loaded, step=descend, is_behind=False):
+  """Returns whether each of the first four steps has the weights held."""
+  leaves = {"w": convert(start), "other": convert(START)}
+  check, holds = JumpCheck(leaves, list(leaves), lambda: is_behind), []
+  leaves["w"] = convert(loaded)
+  for _ in range(4):
+    leaves = {"w": step(leaves["w"]), "other": leaves["other"] + 0.001}
+    check.before_step(turn := LoopStep(leaves))
+    check.after_step(turn)
+    holds.append(int(turn.holds_weights))
+  return holds
 
 
 @pytest.mark.parametrize("convert", [np.asarray, jnp.asarray])
+def test_only_a_jump_is_held(convert):
+  assert list_holds(convert, START, PRETRAINED) == [1, 1, 1, 1]
+  assert list_holds(convert, START, 1.2 * START) == [0, 1, 1, 1]
+  assert list_holds(convert, 0 * START, PRETRAINED) == [0, 1, 1, 1]
+  assert list_holds(convert, START, START, lambda w: w + 5) == [1, 0, 0, 0]
+  assert not any(list_holds(convert, START, START))
+  assert not any(list_holds(convert, 0 * START, 0 * START))
+  assert not any(list_holds(convert, START, np.nan * START))
+  assert not any(list_holds(convert, START, PRETRAINED, is_behind=True))
+
+
 @pytest.mark.parametrize(
-  "step, start, undone",
-  [
-    pytest.param(descend, START, [], id="small steps"),
-    pytest.param(lambda w, _: w + 5, START, [], id="large steps"),
-    pytest.param(solve, START, [1], id="solver"),
-    pytest.param(lambda w, _: 0 * w + 3, START, [], id="exact solver"),
-    pytest.param(lambda w, t: w + 0.01**t, 0 * START, [], id="from zeros"),
-    pytest.param(
-      lambda w, t: descend(w, t).clip(-0.1, 0.1), START, [1], id="clipped"
-    ),
-    pytest.param(
-      lambda w, t: descend(w * (t > 0 or START > 1), t) * (START > 1),
-      START,
-      [],
-      id="pruned",
-    ),
-  ],
+  "distances, versions",
+  [([8, 4, 4, 2, 1, 1, 1, 1, 1], 8), ([0] * 9, 4), ([np.nan] * 9, 3)],
 )
-def test_a_healthy_loop_loses_at_most_a_step(convert, step, start, undone):
-  assert train(step, convert, start=start)[1] == undone
+def test_a_hold_ends_when_the_versions_stop_coming_closer(distances, versions):
+  hold = Hold(2)
+  for distance in distances[:versions]:
+    assert 1 in hold
+    hold.note_version(1, [jnp.zeros(3)], [jnp.full(3, distance, "f4")])
+  assert 1 not in hold and 0 in hold
 
 
-def test_a_step_that_has_donated_the_runs_weights_counts():
-  step = jax.jit(lambda w, _: w + 1, donate_argnums=0)
-  facts = {"is_new": False, "is_replaced": True, "steps": 2}
-  w, undone = train(step, jnp.array, **facts)
-  assert not undone and np.allclose(w, START + 2)
-  w, undone = train(step, jnp.array, PRETRAINED, **facts)
-  assert undone == [0] and np.allclose(w, START + 1)
+def make_script(seed, loaded=None, start=START):
+  """Its steps are noise, so they repair nothing. The first may load weights."""
+  rng, steps = np.random.default_rng(seed), itertools.count()
+
+  def step(w):
+    if not next(steps) and loaded is not None:
+      w = jnp.array(loaded)
+    return w + 0.002 * rng.normal(size=w.shape).astype("f4")
+
+  return jnp.array(start), step
+
+
+def measure_error(w, right):
+  return np.linalg.norm(w - right) / np.linalg.norm(right)
 
 
 @pytest.mark.live
-@pytest.mark.soak
-@pytest.mark.long
-def test_a_late_restore_raises_in_a_new_run_and_spares_an_older_one(tmp_path):
-  def run(place, steps, checkpoint=None):
-    with ddiloco.join(place, jnp.array(START), learner=0, **SETTINGS) as island:
-      w = island.params if checkpoint is None else jnp.array(checkpoint)
-      island.params  # noqa: B018
-      for t in range(steps):
-        time.sleep(0.02)
-        w = island.step(descend(w, t), tokens=1)
-    return np.asarray(island.params)
+@pytest.mark.slow
+@pytest.mark.parametrize(
+  "loads, lag, start",
+  [
+    pytest.param([PRETRAINED] * 2, 0, START, id="both"),
+    pytest.param([PRETRAINED] * 2, 5, START, id="one after the other"),
+    pytest.param([PRETRAINED] * 2, 0, 0 * START, id="over zeros"),
+    pytest.param([PRETRAINED, None], 0, START, id="only the first"),
+    pytest.param([None, PRETRAINED], 5, START, id="only the second"),
+  ],
+)
+@pytest.mark.ci_cases("one after the other", "only the first")
+def test_a_new_run_starts_from_loaded_weights(tmp_path, loads, lag, start):
+  """The steps move them by 2 to 4%, and one pass through the codec by 10%."""
+  scripts = [make_script(m, x, start) for m, x in enumerate(loads)]
+  sync = {"num_fragments": 1}
+  trees = train_together(tmp_path, scripts, 120, lag=lag, sync=sync)
+  for w in *trees, ddiloco.load_params(tmp_path, like=START):
+    assert measure_error(w, PRETRAINED) < 0.06
 
-  with pytest.raises(RuntimeError, match=ERROR):
-    run(tmp_path / "new", 10, PRETRAINED)
-  before = run(tmp_path / "old", 30)
-  after = run(tmp_path / "old", 5, PRETRAINED)
-  assert (abs(after - 2) <= abs(before - 2) + 1e-6).all()
+
+@pytest.mark.live
+@pytest.mark.slow
+def test_a_lone_loop_keeps_what_it_loads_unless_the_run_is_under_way(tmp_path):
+  alone = train_alone(make_script(0, PRETRAINED), 30)
+  (w,) = train_together(tmp_path, [make_script(0, PRETRAINED)], 30, **SETTINGS)
+  np.testing.assert_allclose(w, alone, atol=1e-5)
+
+  (w,) = train_together(tmp_path, [make_script(1, -START)], 5)
+  np.testing.assert_allclose(w, alone, atol=0.03)
+
+  before = np.array(w)
+  donating = jax.jit(lambda w: w + 1, donate_argnums=0)
+  (w,) = train_together(tmp_path, [(jnp.array(START), donating)], 2)
+  np.testing.assert_allclose(w, before + 2, atol=1e-5)

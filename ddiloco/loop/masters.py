@@ -1,0 +1,116 @@
+"""Notices master weights that the merges do not reach.
+
+The check samples one tensor around a write, which is the join or a merge. The
+next step has gone back if it ends at the values from before the write, although
+the write was much larger than the steps.
+
+That alone proves nothing, because a solver also returns to its own solution. So
+it only causes a warning. The loop is ended if the optimizer also holds a copy
+of the tensor, which the write has left stale. The learner never sees that step.
+
+Each comparison waits for the devices, so the pauses between them grow.
+"""
+
+import math
+from collections.abc import Mapping
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from ddiloco.live.log import logger
+from ddiloco.loop.advice import Sample, count_writes, sample
+from ddiloco.loop.leaves import InPlaceLeaf, Leaf, dtype_of
+from ddiloco.loop.observers import LoopStep, Observer
+
+_STEPS_IN_A_WRITE = 3
+_VALUES_MIN = 8  # that a write must have changed
+_ROUNDING = 1e-5  # A smaller share of their norm counts as no write.
+_REMEDY = (
+  "If your loop keeps master weights, pass those to ddiloco.join and "
+  "island.step, and continue from what they return."
+)
+
+
+class MasterCheck(Observer):
+  """Follows the largest tensor of the narrowest type."""
+
+  def __init__(self, brought: Mapping[str, Leaf]) -> None:
+    """Takes the merged leaves, before the join replaces them."""
+    sizes = {k: (-dtype_of(x).itemsize, np.size(x)) for k, x in brought.items()}
+    self._path = max(sizes, key=sizes.__getitem__)
+    # The start and the end of the last step, and the values written after it.
+    self._samples: list[Sample] = [sample(brought[self._path])] * 2
+    self._leaf: Leaf = None  # before the learner's turn
+    self._writes = self._comparisons = 0
+    self._pause: float = 0  # in steps
+
+  def note_join(self, leaves: Mapping[str, Leaf]) -> None:
+    """Takes the leaves that the loop has got from the run."""
+    self._samples.append(sample(leaves[self._path]))
+
+  def before_step(self, step: LoopStep) -> None:
+    """See `Observer`; raises `RuntimeError` for a stale copy."""
+    self._pause -= 1
+    if self._pause >= 0:
+      return
+    leaf = self._leaf = step.leaves[self._path]
+    self._writes, end = count_writes(leaf), sample(leaf)
+    if len(self._samples) == 3:
+      self._pause, self._comparisons = (
+        self._comparisons**2,
+        self._comparisons + 1,
+      )
+      if _has_gone_back([*self._samples, end]):
+        self._conclude(leaf, step.opt_state)
+    self._samples = [] if self._pause > 0 else [*self._samples[-1:], end]
+
+  def after_step(self, step: LoopStep) -> None:
+    """See `Observer`."""
+    leaf, before, self._leaf = step.leaves[self._path], self._leaf, None
+    is_written = leaf is not before or count_writes(leaf) != self._writes
+    if self._samples and is_written:
+      self._samples = [self._samples[0], self._samples[-1], sample(leaf)]
+
+  def _conclude(self, leaf: Leaf, opt_state: object) -> None:
+    if _has_copy(leaf, opt_state):
+      raise RuntimeError(
+        f"the optimizer has its own copy of {self._path!r}, and a step has "
+        "continued from that instead of the run's values. So this learner "
+        f"would undo the merges. {_REMEDY}"
+      )
+    self._pause = math.inf
+    logger.warning(
+      "a step has taken %r back to its values from before a merge or the "
+      "join. That is normal for a solver, but any other loop then learns "
+      "nothing from its peers, and spoils the final model. %s",
+      self._path,
+      _REMEDY,
+    )
+
+
+def _has_gone_back(samples: list[Sample]) -> bool:
+  if len({x.shape for x in samples}) > 1:  # A sharding has changed.
+    return False
+  values = np.array(jax.device_get(samples), np.float64)
+  start, old, new, end = values[:, values[1] != values[2]]
+  write, least = math.dist(old, new), _ROUNDING * math.hypot(*old)
+  steps = math.dist(start, old), math.dist(old, end)
+  is_large = all(_STEPS_IN_A_WRITE * x < write for x in steps)
+  return is_large and least < write < math.inf and len(old) >= _VALUES_MIN
+
+
+def _has_copy(leaf: Leaf, opt_state: object) -> bool:
+  """Whether another array of the optimizer rounds to the leaf."""
+  if isinstance(leaf, InPlaceLeaf):
+    return leaf.has_stale_copy()
+  own = np.asarray(sample(leaf), np.float64)
+  precision = float(jnp.finfo(dtype_of(leaf)).eps)
+  samples = (
+    np.asarray(sample(x), np.float64)
+    for x in jax.tree.leaves(opt_state)
+    if x is not leaf and getattr(x, "shape", None) == leaf.shape
+  )
+  return bool(own.any()) and any(
+    x.shape == own.shape and np.allclose(x, own, precision, 0) for x in samples
+  )
