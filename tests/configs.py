@@ -13,6 +13,8 @@ ADAPTIVE_STEP = {
   "outer.momentum": 0.9,
   "outer.spectral": True,
 }
+# The keys of `sync` with which the guard acts on suspicion.
+STRICT_GUARD = {"outlier_factor": 20.0, "peer_factor": 3.0}
 # The step for tests of RDA and of the outer optimizers.
 SGD_STEP = {
   "merge": {"rule": "rda"},

@@ -27,7 +27,7 @@ _SHORT = {
   "excluded": "is excluded",
   "restarted": "restarts because of outliers",
   "outliers": "sends outliers",
-  "limited": "has its updates scaled down",
+  "limited": "sends updates that are too large",
   "loss": "has a high loss",
   "stalled": "is stalled",
   "behind": "has stopped following the run",

@@ -28,7 +28,10 @@ _EARLIER_DEFAULTS = {
   "sync.warmup_steps": 0,
   "outer.spectral": False,
   "recipe": "none",
+  "sync.peer_factor": 3.0,
 }
+# These may change on a resume, and had another default before format 18.
+CHANGED_DEFAULTS = ("sync.outlier_factor", "sync.peer_factor")
 _FAIR_BATCH_SINCE = 14  # a format
 _OWN_SCHEDULE_SINCE = 17
 

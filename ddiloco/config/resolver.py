@@ -376,13 +376,15 @@ def _keep_fixed_keys(draft: Draft, began: Config) -> None:
   """A fixed key that the user has not set takes its stored value.
 
   The run's release may have had another default or preset for it. Free text is
-  never taken from the store, because it can name code or files.
+  never taken from the store, because it can name code or files. A key that may
+  change is kept too, if its default has changed since.
   """
   left_out = draft.set_keys | draft.open_keys  # See `_keep_derived`.
   kept = {
     name: value
     for name, key in keys.KEYS.items()
-    if not (key.resumable or name in left_out)
+    if (not key.resumable or name in migrate.CHANGED_DEFAULTS)
+    and name not in left_out
     and (value := get_value(began, name)) != get_value(draft.config, name)
     and (not isinstance(value, (str, Mapping)) or value in key.choices)
   }

@@ -243,6 +243,9 @@ class SyncerArrays(Protocol):
   def get_peaks(self, key: AnswerId) -> tuple[int, ...]:
     """Returns the peaks of an update that is held; none if they are unknown."""
 
+  def estimate_norms(self, fragments: Sequence[int]) -> tuple[int, ...]:
+    """Returns the norms of the fragments' weights; none if they are unknown."""
+
   def drop(self, key: AnswerId) -> None:
     """Frees an update."""
 

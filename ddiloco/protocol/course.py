@@ -34,13 +34,14 @@ measured a synchronization. It stays high enough for every live learner that
 
 The guard finds a faulty learner by how its loss differs from its peers', but
 frequent merges spread a fault to all of them at once. So the configured H
-returns for two intervals after the guard has limited an update, and for as long
-as the losses of all learners are well above their best, unless all but one of
-them are idle.
+returns for two intervals after the guard has limited an update, and while a
+learner with refused updates sends large ones or has been dismissed. With a
+strict guard, it returns after any refusal, and for as long as the losses of all
+learners are well above their best.
 
-The warm-up ends when the guard refuses an update, when H is steered, before the
-closing rounds, and once it has added 1.9 times the merges that its steps would
-have had without it. That bounds its cost if learners keep arriving.
+The warm-up ends when H is steered, before the closing rounds, and once it has
+added 1.9 times the merges that its steps would have had without it. That bounds
+its cost if learners keep arriving.
 
 Each commit records all stages of the warm-up, and a new one begins tau global
 steps later. If that could move a snapshot into a round that is announced
@@ -339,11 +340,13 @@ def _has_doubts(
   if not rules.outlier_permille:
     return False
   since = max(state.committed - _DOUBT_INTERVALS * rules.schedule.interval, 0)
-  if any(x.refused or x.limited_round > since for x in state.health.learners):
-    return True
-  records = [conduct.find(state.health, view.learner) for view in views]
-  can_compare = sum(not x.idle for x in records) > 1
-  return can_compare and all(
+  for x in state.health.learners:
+    # On a plateau, a sound program may measure a harm for a short while.
+    is_grave = rules.is_strict or x.spread or x.dismissed_life
+    if (x.refused and is_grave) or x.limited_round > since:
+      return True
+  records = (conduct.find(state.health, view.learner) for view in views)
+  return rules.is_strict and all(
     conduct.has_relapsed(x, state.health) for x in records
   )
 

@@ -55,6 +55,7 @@ class Training(Frozen, omit_defaults=True):
   # While the learner's own steps raise its loss: that loss, and the loss
   # without them. That is a program's merged model's, or a loop's earlier one.
   harm: tuple[float, float] | None = None
+  is_measuring: bool = False  # A probe has yet to tell if its steps do harm.
 
 
 class Timing(Frozen, array_like=True):
@@ -292,7 +293,7 @@ class Conduct(Frozen, omit_defaults=True):
   harm: tuple[int, int] | None = None  # the newest `Training.harm`, in 1e-6
   harm_round: int = 0  # the newest round whose update had one
   idle_steps: int = 0  # of updates that hardly moved, less the others since
-  idle: bool = False  # It hardly moves, so it is nobody's peer.
+  idle: bool = False  # It has hardly moved for an interval.
 
 
 class Health(Frozen):

@@ -270,7 +270,8 @@ def _checked(
     return _refuse(state, key, reason, rules)
   answer = next(a for a in own if a.id == key)
   sizes = answer.contributions, event.norms, event.peaks, answer.training
-  answer = replace(answer, scales=conduct.measure_scales(*sizes))
+  scales = conduct.measure_scales(*sizes)
+  answer = replace(answer, scales=scales, model_norms=event.model_norms)
   for other in tuple(answers):
     if other.checked_ns or other.scales:
       # The newest attempt of the highest incarnation stands for its learner.
@@ -394,7 +395,8 @@ def _refuse_outliers(state: SyncerState, t: int, turn: Turn) -> SyncerState:
   state = limits.separate_outliers(state, t, turn.now_ns, turn.rules)
   for answer in state.round_view(t).outliers:
     turn.out.append(Drop(answer.id))
-    state = _refuse(state, answer.id, Refusal.OUTLIER, turn.rules)
+    if answer.verdict.harmful:  # Any other counts as late, and keeps its work.
+      state = _refuse(state, answer.id, Refusal.OUTLIER, turn.rules)
   return state
 
 

@@ -71,6 +71,7 @@ class Answer(Frozen):
   by_peak: bool = False
   exempt: bool = False  # see `AnswerHeader`
   verdict: Verdict = Verdict()  # once its round has closed
+  model_norms: tuple[int, ...] = ()  # see `AnswerChecked`
 
 
 class RoundView(Frozen):
@@ -87,7 +88,7 @@ class RoundView(Frozen):
   late_ns: int = 0  # how long after it was due
   merged: tuple[FragmentState, ...] = ()
   writing_ns: int = 0  # since when its commit is written
-  outliers: tuple[Answer, ...] = ()  # that were refused when it closed
+  outliers: tuple[Answer, ...] = ()  # that were left out when it closed
   representative: bool = False  # it merges most of the trusted learners
   rule_state: str = ""  # of a user's rule, when the round closed
   held_ns: int = 0  # since when its held updates have waited for others
@@ -299,11 +300,12 @@ class AnswerGarbled(Frozen):
 class AnswerChecked(Frozen):
   """An answer's parts were fetched and inspected; `reason` None: valid."""
 
-  OPTIONAL = ("peaks",)
+  OPTIONAL = ("peaks", "model_norms")
   key: AnswerId
   reason: Refusal | None
   norms: tuple[int, ...]  # per fragment of the round, in 1e-9
   peaks: tuple[int, ...] = ()  # likewise; see `Scale`
+  model_norms: tuple[int, ...] = ()  # likewise, of the fragments' weights
 
 
 class MemberSeen(Frozen):

@@ -28,6 +28,7 @@ class Verdict(Frozen, frozen=True):
   weight: float = 1.0  # multiplies its weight in the merge
   harmful: bool = False  # It is left out, unless the quorum needs it.
   large: bool = False  # Its norm is far above its peers', which only names it.
+  unusual: bool = False  # Its peak is far above the usual one.
 
   @property
   def is_ordinary(self) -> bool:

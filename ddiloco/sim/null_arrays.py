@@ -280,6 +280,10 @@ class NullSyncerArrays:
     """An answer has no values."""
     return ()
 
+  def estimate_norms(self, fragments: Sequence[int]) -> tuple[int, ...]:
+    """A fragment has no values."""
+    return ()
+
   def drop(self, key: AnswerId) -> None:
     """Lets go of an answer."""
     self._answers.discard(key)

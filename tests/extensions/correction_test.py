@@ -15,6 +15,7 @@ from ddiloco.protocol import keys
 from ddiloco.protocol.learner_types import ApplyFragments, Encode, Settle, Step
 from ddiloco.protocol.messages import Contribution, FragmentState
 from tests.config.spellings import start
+from tests.configs import STRICT_GUARD
 from tests.engine.steering import worlds
 from tests.extensions import corrections
 from tests.extensions.corrections import COUNTER, MODULE, WILD
@@ -198,7 +199,7 @@ def test_versions_that_overwrite_drop_the_correction():
 
 @slow
 def test_an_outlier_drops_the_correction():
-  config = make_config(sync={"outlier_factor": 20.0})
+  config = make_config(sync=STRICT_GUARD)
   world = play(config, "at round 24 outlier learner 1 by 1000x")
   assert any(y.scale for x in list_merges(world) for y in x.counted)
   assert_dropped(read_counts(world), learner=1)

@@ -1,4 +1,4 @@
-"""A joined loop whose updates do harm is warned, or dismissed if it asks."""
+"""A joined loop that diverges is refused, or dismissed if it asks for that."""
 
 import contextlib
 import itertools
@@ -14,6 +14,7 @@ import ddiloco
 from ddiloco.checks.replay import history
 from ddiloco.live.run import workdir as workdir_lib
 from ddiloco.protocol.learner_types import Step
+from tests.configs import STRICT_GUARD
 from tests.launch.commands import done
 from tests.live.hosts.island_test import free_port
 from tests.live.processes import DEADLINE_S, newest_round, wait_for
@@ -90,7 +91,7 @@ def send_outliers(run):
 
 
 def test_a_loop_that_meets_harder_data_trains_as_before(run):
-  with join(run) as island:
+  with join(run, sync=STRICT_GUARD) as island:
     tree = island.params
     for loss in 1.0, 9.0:
       last, steps = island.round + 32, 0
@@ -119,7 +120,11 @@ def test_both_processes_of_a_diverging_island_are_told_why(run, start):
 
 
 @pytest.mark.long
-def test_by_default_a_faulty_loop_is_only_warned(run, caplog):
+@pytest.mark.parametrize(
+  ("sync", "sign"),
+  [({}, "refused for their size"), (STRICT_GUARD, "its loss had risen")],
+)
+def test_a_faulty_loop_is_refused_and_only_warned(run, caplog, sync, sign):
   steps, end_s = itertools.count(1), time.monotonic() + DEADLINE_S
 
   def count_refusals():
@@ -130,10 +135,10 @@ def test_by_default_a_faulty_loop_is_only_warned(run, caplog):
       return False
     return count_refusals() > 12 or time.monotonic() > end_s
 
-  with join(run) as island:
+  with join(run, sync=sync) as island:
     diverge(island, has_lasted)
     assert not island.over
-  (warning,) = (x for x in caplog.messages if "its loss had risen" in x)
+  (warning,) = (x for x in caplog.messages if sign in x)
   assert "learning rate" in warning and "ddiloco selftest" in warning
   assert count_refusals() > 12
   assert all(abs(x).max() < 100 for x in jax.tree.leaves(island.params))

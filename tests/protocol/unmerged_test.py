@@ -7,6 +7,7 @@ from ddiloco.config.types import Refusal
 from ddiloco.engine.learner.receiving import NextVersions
 from ddiloco.protocol import backlog, keys, rounds
 from ddiloco.protocol.learner_types import ApplyFragments, Encode, Joined, Step
+from tests.configs import STRICT_GUARD
 from tests.engine.steering import worlds
 from tests.protocol import counting
 from tests.protocol.counting import (
@@ -217,7 +218,7 @@ def assert_dropped(counts, learner):
 
 @slow
 def test_an_outlier_drops_its_steps():
-  groups = {"sync": {"outlier_factor": 20.0}, "options": {"harm": 32}}
+  groups = {"sync": STRICT_GUARD, "options": {"harm": 32}}
   world = play(make_config(**groups))
   assert list_refusals(world) == {Refusal.OUTLIER}
   counts = read_counts(world)
@@ -227,7 +228,7 @@ def test_an_outlier_drops_its_steps():
 
 @STORES
 def test_a_step_that_probes_the_merged_model_counts_once(store):
-  groups = {"sync": {"outlier_factor": 20.0}, "options": {"new_data": 40}}
+  groups = {"sync": STRICT_GUARD, "options": {"new_data": 40}}
   world = play(make_config(**groups, sim=store))
   assert sum(x.from_merged for x in list_commands(world, Step)) == 4
   assert not list_refusals(world)
@@ -236,7 +237,7 @@ def test_a_step_that_probes_the_merged_model_counts_once(store):
 
 @slow
 def test_an_update_that_has_lost_its_weight_is_not_sent_again():
-  config = make_config(sync={"outlier_factor": 20.0})
+  config = make_config(sync=STRICT_GUARD)
   world = play(config, "at round 24 outlier learner 1 by 1000x")
   (commit,) = [x for x in list_merges(world) if any(y.scale for y in x.counted)]
   counts = read_counts(world)

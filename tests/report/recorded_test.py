@@ -145,7 +145,7 @@ def test_a_warning_gives_the_largest_excess_of_limited_updates(tmp_path):
   ]
   (named,) = [x for x in warnings if "as large as expected" in x]
   assert named.startswith("learner 1 had 3 of its 60 updates scaled down")
-  assert "usual size, an update counts as refused" in named
+  assert "refused for their size" in named
   (excess,) = re.findall(r"([\d,.]+) times as large", named)
   assert float(excess.replace(",", "")) > 100_000
 

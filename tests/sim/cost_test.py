@@ -1,4 +1,4 @@
-"""What the guard costs unusual training, and what faults cost with it."""
+"""What a strict guard costs unusual training, and what faults cost with it."""
 
 import dataclasses
 
@@ -9,6 +9,7 @@ from ddiloco.config import from_dict
 from ddiloco.protocol import numbering
 from ddiloco.protocol.guard import findings
 from ddiloco.protocol.learner_types import Step
+from tests.configs import STRICT_GUARD
 from tests.sim import runs
 from tests.sim.least_squares import ONSET, ROUNDS, Options
 
@@ -26,6 +27,7 @@ def train(workdir, options, count=2, codec="int4", faults="", **sync):
     "options": dataclasses.asdict(options),
     "learners": {"count": count},
     "sync": {"num_fragments": 4, "interval_steps": INTERVAL, "warmup_steps": 0}
+    | STRICT_GUARD
     | sync,
     "codec": {"up": codec},
     "inner": {"clock": "round"},

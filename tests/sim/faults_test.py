@@ -9,7 +9,7 @@ import pytest
 from ddiloco.config.faults import KINDS
 from ddiloco.config.types import Refusal
 from ddiloco.protocol.syncer_types import Committed
-from tests.configs import make_constant
+from tests.configs import STRICT_GUARD, make_constant
 from tests.sim import worlds
 
 
@@ -26,6 +26,7 @@ def play(script, **groups):
 def test_a_bad_answer_is_refused_by_its_cause():
   # All are needed, so no round closes before the bad answer is there.
   sync = {"num_fragments": 4, "interval_steps": 4, "quorum_min": 3}
+  sync |= STRICT_GUARD
   world, _ = play(
     "at 2s nan learner 1; at 3s layout learner 1;"
     "at 4s outlier learner 1 by 900x; at 5s outdated learner 1",

@@ -11,6 +11,7 @@ from ddiloco.protocol.learner_types import AnswerFailed, CommitSeen, StepDone
 from ddiloco.protocol.rules import Stop
 from ddiloco.report import run as report_run
 from ddiloco.report import tables
+from tests.configs import STRICT_GUARD
 from tests.sim import runs
 from tests.sim.small import make_config
 
@@ -52,7 +53,8 @@ def test_an_answer_far_too_large_is_refused_by_the_syncer(tmp_path):
 
 @pytest.mark.slow
 def test_a_multiplied_update_is_scaled_down_and_replays(tmp_path):
-  config = make_config(learners={"slowdown": (1.0,)}, stop={"rounds": 40})
+  groups = {"learners": {"slowdown": (1.0,)}, "stop": {"rounds": 40}}
+  config = make_config(**groups, sync=STRICT_GUARD)
   script = "at round 20 outlier learner 1 by 1000x"
   store = runs.train(tmp_path, config, seed=2, faults=script)
   record = runs.commits(store)[40].health.learners[1]
@@ -65,11 +67,12 @@ def test_a_multiplied_update_is_scaled_down_and_replays(tmp_path):
 
 
 @pytest.mark.parametrize("quorum", [1, 2])
+@pytest.mark.parametrize(("sync", "factor"), [(STRICT_GUARD, 1000), ({}, 10**5)])
 def test_an_update_that_is_scaled_to_nothing_is_not_merged_work(
-  tmp_path, quorum
+  tmp_path, quorum, sync, factor
 ):
-  config = make_config(stop={"rounds": 40}, sync={"quorum_min": quorum})
-  script = "at round 36 outlier learner 1 by 1000x"
+  config = make_config(stop={"rounds": 40}, sync={"quorum_min": quorum} | sync)
+  script = f"at round 36 outlier learner 1 by {factor}x"
   store = runs.train(tmp_path, config, seed=2, faults=script, arrays=False)
   rounds = [
     t

@@ -14,6 +14,7 @@ from ddiloco.protocol.guard import conduct, limits
 from ddiloco.protocol.learner_types import ApplyFragments, Step
 from ddiloco.protocol.rules import make_rules
 from ddiloco.protocol.verdict import Verdict
+from tests.configs import STRICT_GUARD
 from tests.sim import runs
 
 H, STEP_S = 24, 0.5
@@ -198,21 +199,15 @@ def test_one_limited_update_only_pauses_the_warmup(simulate, monkeypatch):
   assert H < later[-1] - paused < 3 * H
 
 
-@pytest.mark.parametrize("is_idle", [False, True])
-def test_rising_losses_pause_it_unless_the_only_peer_is_idle(
-  simulate, monkeypatch, is_idle
+@pytest.mark.parametrize("sync", [{}, STRICT_GUARD], ids=["default", "strict"])
+def test_rising_losses_pause_it_only_for_a_strict_guard(
+  simulate, monkeypatch, sync
 ):
-  def follow_idleness(health, *_):
-    records = (
-      replace(x, idle=is_idle and x.learner == 1) for x in health.learners
-    )
-    return replace(health, learners=tuple(records))
-
-  monkeypatch.setattr(limits, "follow_idleness", follow_idleness)
   monkeypatch.setattr(conduct, "has_relapsed", lambda x, _: x.round > 60)
-  run = simulate(make_config(DEFAULT, stop={"rounds": 120}))
+  config = make_config(DEFAULT, stop={"rounds": 120})
+  run = simulate(config.with_keys("sync", **sync))
   assert find_lowest(run) == 4
-  assert any(t < 40 and h == H for t, h in run.stages) != is_idle
+  assert any(t < 40 and h == H for t, h in run.stages) == bool(sync)
 
 
 def test_steering_h_ends_the_warmup(simulate):

@@ -17,8 +17,9 @@ Besides the first five checks of docs/chaos.md, a seed requires the following.
 - No sound learner is dismissed or refused as an outlier. Its updates are scaled
   down only after a change of a learning rate that it does not report.
 - While only one island is faulty and the rate is not steered, an update that is
-  1,000 times too large is scaled down or refused. If the defect lasts, raises
-  the reported loss and the others make a quorum, the island is excluded.
+  100,000 times too large is refused. A strict guard must scale down or refuse
+  one of 1,000 times. If the defect lasts, raises the reported loss and the
+  others make a quorum, the island is excluded.
 - If only one fragment's updates fail, commits go on. A capable learner whose
   fault lasts ends and names the tensor, and one that a version cures does not
   end.

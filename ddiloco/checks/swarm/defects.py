@@ -19,7 +19,7 @@ from collections.abc import Collection
 
 from ddiloco.checks.swarm import goals
 from ddiloco.checks.swarm.stand_ins import FragmentFault, Spoilt, SwarmCompute
-from ddiloco.config import seconds_to_ns
+from ddiloco.config import Config, seconds_to_ns
 from ddiloco.config.types import Refusal
 from ddiloco.engine.learner.life import LearnerLife
 from ddiloco.engine.syncer.life import SyncerLife
@@ -132,9 +132,12 @@ def _ends(process: Process) -> goals.Goal:
   return lambda: not process.alive
 
 
-# No difference in steps or batches explains an update of this size.
-GARBAGE_FACTOR = 1000.0
 _HARMLESS_WEIGHT = 0.01
+
+
+def get_garbage_factor(config: Config) -> float:
+  """Returns a size that the guard must refuse, whatever an update's steps."""
+  return 1e3 if config.sync.peer_factor else 1e5
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -200,7 +203,7 @@ class Referee:
     """
     world, compute = self._world, self._compute
     return (
-      compute.factor >= GARBAGE_FACTOR
+      compute.factor >= get_garbage_factor(world.config)
       and len(compute.unsound) == 1
       and not self._spoilt
       and not self._count_rate_changes(world.commits[world.committed])

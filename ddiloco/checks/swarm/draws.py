@@ -143,6 +143,7 @@ def _sync(rng: random.Random, count: int) -> dict[str, Any]:
     "grace": rng.random() < 0.8,
     "grace_margin": rng.choice((0.5, 0.9)),
     "outlier_factor": rng.choice((0.0, 20.0)),
+    "peer_factor": 3.0,
   }
   policy = rng.choices(("default", "any", "exact", "own"), (7, 1, 1, 1))[0]
   if policy == "any":

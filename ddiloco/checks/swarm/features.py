@@ -13,7 +13,8 @@ Half of the seeds are in large mode. These shares of the seeds draw more:
 - 20%: a warm-up of H, which lasts from 2 to 20 intervals.
 - 15%: `sync.keep_progress` set against its default.
 - 15%: an island whose updates are 5 to 1,000 times too large, through its
-  hardware or its optimizer state.
+  hardware or its optimizer state. With the default guard, which 30% of the
+  guarded seeds have, they are up to 100,000 times too large.
 - 12%: a small model whose outer state is stored in the background.
 - 10% each: standby syncers; up to five learners and longer faults.
 - 8% each: a thirtyfold rate after the faults; a lost or corrupt version; a
@@ -31,7 +32,7 @@ import random
 from typing import Any
 
 from ddiloco.checks.swarm import steering
-from ddiloco.checks.swarm.defects import GARBAGE_FACTOR, Defect
+from ddiloco.checks.swarm.defects import Defect, get_garbage_factor
 from ddiloco.checks.swarm.stand_ins import METRICS
 from ddiloco.checks.swarm.steering import KINDS, NEW_INTERVAL
 from ddiloco.config import Config, seconds_to_ns
@@ -63,6 +64,7 @@ SHARES = {
   "restore": 0.08,
   "warmup": 0.2,
   "leaving": 0.2,
+  "default_guard": 0.3,  # of the seeds with a guard; the others are strict
 }
 _OUTAGES = (
   ("exchange", "outage"),
@@ -132,7 +134,9 @@ def vary_config(seed: int, values: dict[str, Any]) -> None:
     steps = chosen.randint(2, 20) * values["sync"]["interval_steps"]
     values["sync"]["warmup_steps"] = steps
   if choose(seed, "wrong_numbers") or choose(seed, "calm_raise"):
-    del values["sync"]["outlier_factor"]  # The default turns the guard on.
+    values["sync"]["outlier_factor"] = 20.0
+  if values["sync"]["outlier_factor"] and choose(seed, "default_guard"):
+    del values["sync"]["outlier_factor"], values["sync"]["peer_factor"]
   if (chosen := choose(seed, "restore")) and not has_full_link(seed, values):
     values["snapshot"]["every_rounds"] = chosen.choice((3, 10))
 
@@ -241,11 +245,11 @@ def _draw_defect(rng: random.Random, config: Config) -> Defect | None:
   """Draws a defect that begins once every fragment has been merged."""
   if not config.sync.outlier_factor:
     return None
-  interval = config.sync.interval_steps
+  interval, garbage = config.sync.interval_steps, get_garbage_factor(config)
   return Defect(
     learner=rng.randrange(config.learners.count),
     round=rng.randint(interval, 2 * interval),
-    factor=rng.choice((5.0, 30.0, GARBAGE_FACTOR, GARBAGE_FACTOR)),
+    factor=rng.choice((5.0, 30.0, garbage, garbage)),
     in_hardware=rng.random() < 0.5,
   )
 

@@ -28,14 +28,20 @@ better than each of them.
   losses of those steps count too. Only the third such result in a row allows a
   dismissal. A fresh optimizer's first steps can do harm, and a slow learner
   would otherwise be dismissed before it has measured again.
+- A diverging program would spoil the model before a probe ends. So a probe also
+  begins when the updates jump in size, and they wait for its result
+  (`protocol.guard.limits`). It is repeated for up to two intervals, until it
+  finds a harm or an own loss that is no higher. A strict guard scales those
+  updates down instead.
 
-A user's loop cannot repeat a step, so a probe would change its training.
-Instead, its loss counts as high if it is clearly above the first losses of the
-run, and 1.5 times its peers'. New data can make it high at once, but it then
-falls. So the steps do harm only if the loss rises clearly above what it was in
-its first five high steps. The harm lasts until the loss is no longer high. A
-faulty loop's loss dips when the merged model overwrites its steps, so for 32
-more steps a high loss is a harm at once. A loop without peers never finds one.
+A user's loop cannot repeat a step, so it has no proof of a harm. Only a strict
+guard or `sync.dismiss_loops` lets it guess. Its loss then counts as high if it
+is clearly above the first losses of the run, and 1.5 times its peers'. New data
+can make it high at once, but it then falls. So the steps do harm only if the
+loss rises clearly above what it was in its first five high steps. The harm
+lasts until the loss is no longer high. A faulty loop's loss dips when the
+merged model overwrites its steps, so for 32 more steps a high loss is a harm at
+once. A loop without peers never finds one.
 
 Both methods use medians, which ignore a single hard batch. A loop's median is
 that of five losses.
@@ -50,6 +56,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple, SupportsFloat
 
 import numpy as np
+from msgspec.structs import replace
 
 from ddiloco.config.types import SECOND_NS
 from ddiloco.engine import startup, steering
@@ -91,6 +98,7 @@ class LossProbe:
     self._noise = 0.0  # the median change from one sound loss to the next
     self._missing = 0  # steps in a row without a loss
     self.peer_loss = -math.inf  # Only a loss above this can be a harm.
+    self.does_help = False  # The last probe found its own loss no higher.
     self._reset(None)
 
   def _reset(self, harm: tuple[float, float] | None) -> None:
@@ -135,8 +143,13 @@ class LossProbe:
   def add_missing_loss(self) -> None:
     """Takes a step without a loss, so that no probe or harm lasts for ever."""
     self._missing += 1
-    if self._missing == _USUAL_STEPS:
+    if self._missing >= _USUAL_STEPS:
       self._reset(None)
+
+  def begin(self) -> None:
+    """Begins a probe whatever the loss, unless one is under way."""
+    if not (self._merged_left or self.harm):
+      self._begin_block()
 
   def _begin_block(self) -> None:
     self._merged_left = _BLOCK_STEPS
@@ -172,7 +185,7 @@ class LossProbe:
     if not does_harm:
       self._patience = min(self._patience + _PATIENCE_STEP, _PATIENCE_MAX)
     self._reset((own, merged) if does_harm else None)
-    self._reference = merged
+    self._reference, self.does_help = merged, own <= merged
 
   def _estimate_error(self, noise: float) -> float:
     """Returns two standard errors of the difference of the medians."""
@@ -346,6 +359,8 @@ _LOOK_EVERY_NS = SECOND_NS
 _REQUEST_READ_NS = 2 * SECOND_NS + REST_MAX_NS
 _SAY_EVERY_NS = 600 * SECOND_NS
 _QUIET_INTERVALS = 100
+# A probe answers for later jumps that are this close, and no more times larger.
+_JUMP_INTERVALS, _JUMP_GROWTH = 2, 4
 
 
 class DismissalWatch:
@@ -364,6 +379,10 @@ class DismissalWatch:
     self._peer_loss: float | None = None
     self._was_unusual = False  # Its last judged update was limited or refused.
     self._has_jumped = False  # Its newest update was far larger than usual.
+    self._jump_until = 0  # the round up to which the last probe answers
+    self._least_norms: dict[int, int] = {}  # of each fragment, since that probe
+    self._is_probe_due = False  # because of a jump
+    self._measuring_steps = 0  # for which updates may still wait for that probe
 
   @property
   def is_doubtful(self) -> bool:
@@ -387,9 +406,28 @@ class DismissalWatch:
 
   def note_step(self, metrics: Mapping[str, float]) -> None:
     """Takes the metrics of a computed step."""
-    if not self._rules.outlier_permille or "loss" not in metrics:
-      self.probe.add_missing_loss()
-      return
+    rules, probe = self._rules, self.probe
+    may_report = rules.is_strict or not rules.exempt
+    if rules.outlier_permille and may_report and "loss" in metrics:
+      self._add_losses(metrics)
+    else:
+      probe.add_missing_loss()
+    if isinstance(probe, LossProbe):
+      self._follow_jump(probe)
+
+  def _follow_jump(self, probe: LossProbe) -> None:
+    """Repeats the probe of a jump until it shows harm or help, for a while."""
+    if self._is_probe_due:
+      self._measuring_steps = _JUMP_INTERVALS * self._rules.schedule.interval
+      self._is_probe_due = probe.does_help = False
+    elif probe.harm or probe.does_help:
+      self._measuring_steps = 0
+    elif self._measuring_steps:
+      self._measuring_steps -= 1
+    if self._measuring_steps:
+      probe.begin()
+
+  def _add_losses(self, metrics: Mapping[str, float]) -> None:
     if self._peer_loss is not None:
       self.probe.peer_loss = self._peer_loss
     else:  # Without peers, only a large update can be harmful.
@@ -404,17 +442,12 @@ class DismissalWatch:
     """Returns what to tell the user about the updates, if it is due."""
     record = conduct.find(self._health, self._learner)
     interval = self._rules.schedule.interval
-    is_own = record.life == self._incarnation and not self.reason
-    stands_out = (
-      self._was_unusual
-      or conduct.stays_large(record, interval)
-      or conduct.stays_idle(record, interval)
-    )
-    if not (is_own and stands_out):
+    if record.life != self._incarnation or self.reason:
       return ""
-    finding = findings.judge_updates(
-      record, self._health, record.round, interval
-    )
+    finding = findings.judge_loss(record, self._health, record.round, interval)
+    is_large = self._was_unusual or conduct.stays_large(record, interval)
+    if is_large or record.idle:
+      finding = findings.judge_updates(record, record.round, interval)
     if finding is None or record.round < self._quiet_until.get(finding.kind, 0):
       return ""
     self._quiet_until[finding.kind] = record.round + _QUIET_INTERVALS * interval
@@ -425,13 +458,39 @@ class DismissalWatch:
     command: Encode,
     norms: Sequence[int],
     training: Training,
-  ) -> None:
-    """Takes an update that is being sent."""
+  ) -> Training:
+    """Takes an update that is being sent; returns the figures to send."""
+    rules = self._rules
     sizes = conduct.measure_scales(command.contributions, norms, (), training)
     self._has_jumped = any(
-      limits.has_jumped(item.fragment, size, self._health, self._rules)
+      limits.has_jumped(item.fragment, size, self._health, rules)
       for item, size in zip(command.contributions, sizes, strict=True)
     )
+    if training.harm:
+      self._jump_until = 0
+    can_wait = rules.keeps_progress and not (rules.is_strict or training.harm)
+    is_compared = self._peer_loss is not None
+    if not (can_wait and is_compared and isinstance(self.probe, LossProbe)):
+      return training
+    self._note_norms(command, norms)
+    return replace(training, is_measuring=self._is_measuring())
+
+  def _is_measuring(self) -> bool:
+    return self._is_probe_due or self._measuring_steps > 0
+
+  def _note_norms(self, command: Encode, norms: Sequence[int]) -> None:
+    """Asks for a probe of a jump, unless an earlier one answers for it."""
+    is_new = command.round > self._jump_until
+    for item, norm in zip(command.contributions, norms, strict=True):
+      least = min(self._least_norms.get(item.fragment, norm), norm)
+      is_new |= norm > _JUMP_GROWTH * least
+      self._least_norms[item.fragment] = least
+    if self._has_jumped:
+      lasting = _JUMP_INTERVALS * self._rules.schedule.interval
+      self._jump_until = command.round + lasting
+      self._is_probe_due |= is_new and not self._measuring_steps
+    if self._is_measuring():
+      self._least_norms.clear()
 
 
 def wait_until_admitted(

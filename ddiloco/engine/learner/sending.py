@@ -292,7 +292,7 @@ class UpdateSender:
         return self.failures.explain_non_finite(command, encoded)
       relative_error = relate_errors(errors, norms)
       training = replace(training, compression_error=relative_error)
-      self._context.dismissal.note_update(command, norms, training)
+      training = self._context.dismissal.note_update(command, norms, training)
       data = arrays.part(encoded)
       written = yield from self._write(
         command, data, training, is_exempt, enclosed

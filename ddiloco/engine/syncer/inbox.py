@@ -187,7 +187,8 @@ class UpdateInbox:
       return AnswerChecked(key, Refusal.SIZE, ())
     if norms is None:
       return AnswerChecked(key, Refusal.NON_FINITE, ())
-    return AnswerChecked(key, None, norms, arrays.get_peaks(key))
+    peaks = arrays.get_peaks(key)
+    return AnswerChecked(key, None, norms, peaks, arrays.estimate_norms(due))
 
   def get_parts(self, key: AnswerId) -> tuple[PartRef, ...]:
     """Returns the sizes and checksums of an update that has been checked."""

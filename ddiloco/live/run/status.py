@@ -14,8 +14,7 @@ from ddiloco.live.run.health import Problem
 from ddiloco.live.run.monitor import RUNNING, STARTING, Monitor, Speed
 from ddiloco.live.run.workdir import read_start
 from ddiloco.protocol import course, keys, pace, timing
-from ddiloco.protocol.guard.conduct import LOSS_UNIT, is_known
-from ddiloco.protocol.guard.findings import NORM_UNIT
+from ddiloco.protocol.guard.conduct import LOSS_UNIT, NORM_UNIT, is_known
 from ddiloco.protocol.messages import Conduct, Lease, Member
 from ddiloco.protocol.rules import rules_without_run
 from ddiloco.protocol.verdict import count_merged

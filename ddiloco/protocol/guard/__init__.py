@@ -4,7 +4,8 @@ The syncer calls `limits`, which gives each update its verdict, from its size
 and the harm that its learner reports. `conduct` keeps the learners' records,
 and `findings` puts them into words.
 
-Almost all runs are healthy, so their loss comes first, even if a slight fault
-then passes. The history has no sizes of single learners. It then fits into
-every commit, and a learner that joins is judged from its first update.
+Almost all runs are healthy, so by default a refusal needs proof, and other
+suspects are only named. The history has no sizes of single learners. It then
+fits into every commit, and a learner that joins is judged from its first
+update.
 """

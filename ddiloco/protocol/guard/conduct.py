@@ -33,7 +33,6 @@ The expected size of an update allows for the work behind it:
   direction, to at most twice.
 """
 
-import heapq
 import math
 import operator
 import statistics
@@ -54,7 +53,7 @@ from ddiloco.protocol.messages import (
 from ddiloco.protocol.rules import PERMILLE, Rules
 from ddiloco.protocol.syncer_types import Answer
 
-LOSS_UNIT = 1_000_000
+LOSS_UNIT, NORM_UNIT = 1_000_000, 1_000_000_000
 _RATE_UNIT = 1_000_000_000_000
 _REPORTED_MAX = 1e40  # above every float32
 # The norm grows with the steps at first, and later with their square root.
@@ -162,33 +161,6 @@ def find_peer_loss(peers: Iterable[Conduct], health: Health) -> float | None:
   return statistics.median_high(values) if values else None
 
 
-def has_fallen(record: Conduct, health: Health) -> bool:
-  """Whether a learner's loss is clearly below its first."""
-  return record.first_loss - record.loss > compute_margin(record.loss, health)
-
-
-def keep_extremes(health: Health) -> Health:
-  """Returns a health of three records with the same margins and start losses.
-
-  With it, judging every learner of a round takes linear time.
-  """
-  known = [x for x in health.learners if x.loss_count]
-  highest = heapq.nlargest(2, known, key=lambda x: x.loss)
-  first = heapq.nlargest(1, known, key=lambda x: x.first_loss)
-  return Health(learners=(*highest, *first))
-
-
-def find_start_loss(record: Conduct, health: Health) -> int:
-  """Returns the highest of all first losses and of the other learners' losses.
-
-  A learner that has learned anything is below it, although a first loss is
-  noisy, and the learners' data may differ.
-  """
-  known = [x for x in health.learners if x.loss_count]
-  others = [x.loss for x in known if x.learner != record.learner]
-  return max([*others, *(x.first_loss for x in known)], default=record.loss)
-
-
 def has_relapsed(record: Conduct, health: Health) -> bool:
   """Whether a loss has clearly fallen, and has given up a quarter of that."""
   fall = record.first_loss - record.best_loss
@@ -243,11 +215,11 @@ def _compute_allowed_loss(peer: Conduct, health: Health) -> float:
 
 
 OUTVOTED_WEIGHT = 0.25  # An update with a lower one hardly counts.
-START_INTERVALS = 10  # Sizes that have agreed no longer than this prove little.
 _STRIKES_MAX = 3
 _PEER_INTERVALS = 2  # A learner without an update for longer is no peer.
 _HARM_STEPS_MIN = 12  # before a dismissal, where intervals are very short
 _LASTING_INTERVALS, _LASTING_STEPS_MIN = 2, 48  # of large updates
+_IDLE_STEPS_MIN = 8
 _NO_HEALTH = Health()
 
 
@@ -285,13 +257,19 @@ def _find_peers(
   return (
     x
     for x in records
-    if x.learner != learner and x.round >= since and not (x.excluded or x.idle)
+    if x.learner != learner and x.round >= since and not x.excluded
   )
 
 
-def stays_idle(conduct: Conduct, interval: int) -> bool:
-  """Whether a learner has hardly moved for a while; see `limits`."""
-  return conduct.idle and conduct.idle_steps >= interval
+def count_idleness(
+  record: Conduct, update: Answer, is_small: bool, rules: Rules
+) -> Conduct:
+  """Returns a record after an update that hardly moves, or that does move."""
+  lasting = max(rules.schedule.interval, _IDLE_STEPS_MIN)
+  steps = count_steps(update, rules)
+  steps = record.idle_steps + (steps if is_small else -steps)
+  steps = min(max(steps, 0), 2 * lasting)
+  return replace(record, idle_steps=steps, idle=steps >= lasting)
 
 
 def may_exclude(
@@ -397,8 +375,7 @@ def record_update(
     if update.excess_permille > record.excess_permille:
       excess = update.excess_permille
       record = replace(record, excess_permille=excess, by_peak=True)
-  # At first, a layer behind zero weights may have begun to train on only one.
-  if verdict.weight < OUTVOTED_WEIGHT and record.merged > rounds:
+  if verdict.weight < OUTVOTED_WEIGHT:
     record = replace(record, outvoted_round=t)
   return replace(record, strikes=max(record.strikes - count, 0))
 

@@ -4,20 +4,13 @@ The status, the console, the report and the logs all use these sentences.
 """
 
 import statistics
-from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
 from ddiloco.protocol.guard import conduct as conduct_lib
-from ddiloco.protocol.guard.conduct import (
-  LOSS_UNIT,
-  START_INTERVALS,
-  stays_idle,
-  stays_large,
-)
+from ddiloco.protocol.guard.conduct import LOSS_UNIT, stays_large
 from ddiloco.protocol.messages import Conduct, Health
 from ddiloco.protocol.rules import PERMILLE
 
-NORM_UNIT = 1_000_000_000
 # Sound learners on different languages differ by less.
 _LOSS_ABOVE_PEERS = 0.5
 _MERGES_BEFORE_LOSS = 16  # The mean of fewer losses is too noisy.
@@ -43,16 +36,8 @@ class Finding(NamedTuple):
 
 def find(health: Health, t: int, interval: int) -> list[Finding]:
   """Returns what is or was wrong with the learners, as of commit t."""
-  # The usual loss follows merged updates, so after an outlier it is outdated.
-  recent = [
-    x
-    for x in health.learners
-    if t - x.round <= 2 * interval
-    and x.round > x.refused_round
-    and conduct_lib.is_known(x)
-  ]
-  found = [judge_updates(x, health, t, interval) for x in health.learners]
-  found += [_judge_loss(x, recent, health) for x in recent]
+  found = [judge_updates(x, t, interval) for x in health.learners]
+  found += [judge_loss(x, health, t, interval) for x in health.learners]
   return sorted(finding for finding in found if finding)
 
 
@@ -70,9 +55,7 @@ def describe_outliers(conduct: Conduct) -> str:
   )
 
 
-def judge_updates(
-  conduct: Conduct, health: Health, t: int, interval: int
-) -> Finding | None:
+def judge_updates(conduct: Conduct, t: int, interval: int) -> Finding | None:
   """Returns the gravest finding about a learner's updates."""
   m = conduct.learner
   readmit = f"ddiloco steer --readmit={m}"
@@ -80,12 +63,8 @@ def judge_updates(
     text = f"learner {m} is excluded on request. To undo that: {readmit}"
     return Finding(m, "excluded", text, current=False)
   if not conduct.refused:
-    if stays_idle(conduct, interval):
-      return _describe_idle(conduct)
     found = _judge_limited(conduct, t, interval)
-    found = found or _judge_large(conduct, interval)
-    is_early = t <= START_INTERVALS * interval
-    return None if found and is_early and _may_lead(conduct, health) else found
+    return found or _judge_idle(conduct) or _judge_large(conduct, interval)
   cause = describe_outliers(conduct)
   if conduct.excluded:
     text = (
@@ -103,25 +82,16 @@ def judge_updates(
   return Finding(m, "outliers", f"learner {m}: {cause}. {_CAUSES}", current)
 
 
-def _may_lead(conduct: Conduct, health: Health) -> bool:
-  """Whether large updates may only show that the learner's peers are idle."""
-  others = [x for x in health.learners if x.learner != conduct.learner]
-  start = conduct_lib.find_start_loss(conduct, health)
-  return (
-    conduct_lib.is_known(conduct)
-    and conduct.loss - start <= conduct_lib.compute_margin(start, health)
-    and not all(conduct_lib.has_fallen(x, health) for x in others)
-  )
-
-
-def _describe_idle(conduct: Conduct) -> Finding:
+def _judge_idle(conduct: Conduct) -> Finding | None:
   """A learner that begins its own warm-up hardly moves either."""
+  if not conduct.idle:
+    return None
   m = conduct.learner
   text = (
-    f"learner {m} hardly moves: its updates are over sync.outlier_factor times "
-    "smaller than another learner's. Check its learning rate, its frozen "
-    "layers and its optimizer. An optimizer that remembers the initial "
-    "parameters, such as Prodigy, must be created after the join."
+    f"learner {m} hardly moves: its updates are far smaller than its peers'. "
+    "Check its learning rate, its frozen layers and its optimizer. An "
+    "optimizer that remembers the initial parameters, such as Prodigy, must be "
+    "created after the join."
   )
   return Finding(m, "idle", text, current=False)
 
@@ -133,17 +103,10 @@ def _judge_limited(conduct: Conduct, t: int, interval: int) -> Finding | None:
   m = conduct.learner
   text = (
     f"learner {m} had {conduct.limited:,} of its {conduct.merged:,} updates "
-    f"scaled down; {_describe_excess(conduct)}. A higher learning "
-    "rate, another optimizer, new data or peers that hardly move can cause "
-    "that, and so can a fault. "
-    f"{_CAUSES} The guard works best if each step reports its loss and its "
-    "learning rate. If such updates are intended, raise sync.peer_factor."
+    f"scaled down or refused for their size; {_describe_excess(conduct)}. "
+    f"{_CAUSES} If such updates are intended, raise sync.outlier_factor, and "
+    "sync.peer_factor if it is set."
   )
-  if conduct.outvoted_round:
-    text += (
-      " Above sync.outlier_factor times the usual size, an update counts as "
-      "refused."
-    )
   current = conduct.outvoted_round >= max(t - interval, 1)
   return Finding(m, "limited", text, current)
 
@@ -154,10 +117,10 @@ def _judge_large(conduct: Conduct, interval: int) -> Finding | None:
     return None
   m = conduct.learner
   text = (
-    f"learner {m} has sent updates whose norm was more than sync.peer_factor "
-    f"times its peers' for several intervals, up to round {conduct.round:,}. "
-    "That alone does not limit them. Another schedule, unfrozen layers or new "
-    f"data can cause it, and so can a fault that adds noise. {_CAUSES}"
+    f"learner {m} has sent updates whose norm was several times its peers' "
+    f"for several intervals, up to round {conduct.round:,}. That alone does "
+    "not limit them. Another schedule, unfrozen layers, new data or peers that "
+    f"hardly move can cause it, and so can a fault. {_CAUSES}"
   )
   return Finding(m, "large", text, current=False)
 
@@ -171,18 +134,26 @@ def _describe_excess(conduct: Conduct) -> str:
   )
 
 
-def _judge_loss(
-  conduct: Conduct, recent: Sequence[Conduct], health: Health
+def _has_recent_loss(conduct: Conduct, t: int, interval: int) -> bool:
+  """The usual loss follows merged updates, so an outlier outdates it."""
+  is_recent = conduct.round > max(t - 2 * interval - 1, conduct.refused_round)
+  return is_recent and conduct_lib.is_known(conduct) and not conduct.excluded
+
+
+def judge_loss(
+  conduct: Conduct, health: Health, t: int, interval: int
 ) -> Finding | None:
   """Names a learner whose loss is far above the others', and is not falling."""
-  if conduct.excluded or conduct.idle or conduct.merged < _MERGES_BEFORE_LOSS:
+  is_judged = not conduct.idle and conduct.merged >= _MERGES_BEFORE_LOSS
+  if not (is_judged and _has_recent_loss(conduct, t, interval)):
     return None
   own = min(conduct.loss, conduct.usual_loss)
   margin = conduct_lib.compute_margin(own, health)
   has_learned = conduct.first_loss - conduct.best_loss > margin
   if has_learned and own - conduct.best_loss <= margin:
     return None  # Its data is only harder.
-  others = [x for x in recent if x is not conduct and not x.excluded]
+  recent = (x for x in health.learners if _has_recent_loss(x, t, interval))
+  others = [x for x in recent if x is not conduct]
   if not others:
     return None
   usual = statistics.median_high(max(x.loss, x.usual_loss) for x in others)
@@ -195,6 +166,6 @@ def _judge_loss(
     f"learner {m} has a training loss of {conduct.usual_loss / LOSS_UNIT:.3g}, "
     f"and the others have {span}. Its lowest was "
     f"{conduct.best_loss / LOSS_UNIT:.3g}. Check whether its data is meant to "
-    "be that much harder."
+    "be that much harder. If not, its steps may be spoiling the model."
   )
   return Finding(m, "loss", text, current=True)

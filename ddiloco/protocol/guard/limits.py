@@ -3,8 +3,7 @@
 An update is harmful if its learner reports that its own steps raise its loss
 (`engine.learner.guard`), and another update of its round has no such report. A
 round waits for the learners that still train. If none is left to compare with,
-the update must also be too large. A small update, as defined below, is never
-harmful, because it is the peers' steps that move its learner's loss.
+the update must also be unusual, as defined below.
 
 Every other update is judged by its peak (`protocol.guard.conduct`). Unlike a
 norm, a peak hardly grows when more layers or rows begin to train. The usual
@@ -18,32 +17,31 @@ peak is the largest of these:
 - The median of the fragment's previous round, whatever the rate. Running
   statistics and what a codec has left out do not shrink with the rate.
 
-Above `sync.peer_factor` times the usual peak, an update's scale and weight fall
-in proportion. Scaling alone would not contain garbage, because noise of an
-ordinary size still spoils a merge. Above `sync.outlier_factor` times, the
-weight is negligible. RDA also weights a scaled update's direction by its scale.
-A user's merge rule gets the scaled updates and the lowered weights, and a
-user's `merge.weights` gets those as its defaults.
+By default, an update is huge if it has more than `sync.outlier_factor` times
+the usual peak, and is also larger than the weights that it changes. It then
+gets a negligible weight, which counts as a refusal. The ratio alone would prove
+nothing, because the usual peak may be that of an idle peer, of a solver that
+has converged or of steps that are still growing. Its learner would drop the
+refused work, compute it again, and be refused for ever.
+
+An update is unusual above three times the usual peak. If its program is still
+measuring a jump in size, the round leaves it out like a late one. The learner
+keeps that work, so the next round gets it unless the probe finds a harm.
+
+With `sync.peer_factor`, the guard is strict. Above that many times the usual
+peak, an update's scale and weight fall in proportion. Scaling alone would not
+contain garbage, because noise of an ordinary size still spoils a merge. Above
+`sync.outlier_factor` times, the weight is negligible, whatever the weights'
+size. RDA also weights a scaled update's direction by its scale. A user's merge
+rule gets the scaled updates and the lowered weights, and a user's
+`merge.weights` gets those as its defaults.
 
 In a fragment's first round, the scale of its tensors is unknown, and learners
 may be at different points of a warm-up. So an update is limited only if the
 round has others, and only above `sync.outlier_factor`.
 
 A learner without peers trains as it would alone. Its update is limited only if
-its previous one was, or if it reports harm and exceeds `sync.outlier_factor`.
-
-Learners that hardly move count as idle, so that they do not set the usual size.
-An update is small if it is `sync.outlier_factor` times smaller than another. A
-learner becomes idle in one of two ways:
-
-- It joins a run that is under way, and one of its first updates is small.
-- Its loss has not fallen, and for an interval its updates are small beside
-  those of a learner whose loss falls.
-
-Its loss then falls with its peers' work, so only sizes count from then on. It
-stays idle until its small updates are made up for by as many others, or by two
-intervals of them. Meanwhile it is nobody's peer and counts for no median, but
-its updates are merged.
+its previous one was, or if it reports harm and is far above the usual peak.
 
 The module also decides when a round has enough updates to judge them.
 
@@ -70,119 +68,8 @@ from ddiloco.protocol.rules import PERMILLE, Rules
 from ddiloco.protocol.syncer_types import Answer, RoundView, SyncerState
 from ddiloco.protocol.verdict import Verdict
 
-_NEW_INTERVALS = 2
-
-
-def follow_idleness(
-  health: Health, updates: Sequence[Answer], rules: Rules
-) -> Health:
-  """Returns the health after a round, whose updates it has recorded."""
-  if not (rules.outlier_permille and _can_compare(updates, health, rules)):
-    return health
-  records = {x.learner: x for x in health.learners}
-  extremes = conduct.keep_extremes(health)
-  learning = [
-    x
-    for x in updates
-    if _is_learning(x, records[x.id.learner], extremes, rules)
-  ]
-  merged = _find_largest([_scale_sizes(x) for x in updates])
-  learned = _find_largest([x.scales for x in learning])
-  most_merged = max(records[x.id.learner].merged for x in updates)
-  for update in updates:
-    old = new = records[update.id.learner]
-    if old.idle or _is_newcomer(old, most_merged, rules):
-      is_small = _is_small(update, merged, rules)
-      new = replace(old, idle=old.idle or is_small)
-    else:
-      has_learned = not old.loss_count or conduct.has_fallen(old, extremes)
-      is_small = not has_learned and _is_small(update, learned, rules)
-    records[old.learner] = _count(new, update, is_small, rules)
-  if any(records[x.learner].idle and not x.idle for x in health.learners):
-    for m in (x.id.learner for x in learning if x.verdict.scale < 1):
-      records[m] = _forget_sizes(records[m])
-  return replace(health, learners=tuple(records.values()))
-
-
-def _can_compare(
-  updates: Sequence[Answer], health: Health, rules: Rules
-) -> bool:
-  """Whether a round shows who is idle. Without any peer, nobody is."""
-  if len(updates) == 1:
-    return not conduct.has_peers(updates[0], health, rules)
-  return any(size.peak for x in updates for size in x.scales)  # not frozen
-
-
-def _is_learning(
-  update: Answer, record: Conduct, health: Health, rules: Rules
-) -> bool:
-  """Whether a learner's loss has clearly fallen, and has not relapsed.
-
-  A loss hardly falls while its learner's updates are limited. So if that began
-  at the start, any fall counts. None counts after a harm, because a restart
-  from the merged model lowers the loss too.
-  """
-  if update.training.harm or record.refused or not record.loss_count:
-    return False
-  rounds = conduct.START_INTERVALS * conduct.count_rounds(rules)
-  if record.merged - record.limited <= rounds:
-    return record.loss < conduct.find_start_loss(record, health)
-  has_fallen = conduct.has_fallen(record, health)
-  return has_fallen and not conduct.has_relapsed(record, health)
-
-
-def _is_newcomer(record: Conduct, most_merged: int, rules: Rules) -> bool:
-  """Whether a learner has just joined a run whose sizes others have set."""
-  rounds = conduct.count_rounds(rules)
-  return record.merged <= min(_NEW_INTERVALS * rounds, most_merged - rounds)
-
-
-def _scale_sizes(update: Answer) -> list[Scale]:
-  """Returns an update's sizes as they are merged."""
-  share = update.verdict.scale
-  return [replace(x, peak=int(x.peak * share)) for x in update.scales]
-
-
-def _find_largest(sizes: Sequence[Sequence[Scale]]) -> Sequence[Scale]:
-  return max(sizes, key=lambda x: _sum_peaks(x, sizes[0]), default=())
-
-
-def _is_small(update: Answer, other: Sequence[Scale], rules: Rules) -> bool:
-  if not other:
-    return False
-  allowed = _sum_peaks(update.scales, other) * rules.outlier_permille
-  return allowed < sum(x.peak for x in other) * PERMILLE
-
-
-def _sum_peaks(sizes: Sequence[Scale], work: Sequence[Scale]) -> int:
-  """Returns the size that an update would have with another one's work."""
-  return sum(
-    conduct.expect_scale(*x).peak for x in zip(sizes, work, strict=True)
-  )
-
-
-def _count(
-  record: Conduct, update: Answer, is_small: bool, rules: Rules
-) -> Conduct:
-  interval, steps = rules.schedule.interval, conduct.count_steps(update, rules)
-  steps = record.idle_steps + (steps if is_small else -steps)
-  steps = min(max(steps, 0), 2 * interval)
-  idle = steps > 0 if record.idle else steps >= interval
-  return replace(record, idle_steps=steps, idle=idle)
-
-
-def _forget_sizes(record: Conduct) -> Conduct:
-  """Clears what was held against a learner by an idle peer's measure."""
-  return replace(
-    record,
-    excess_permille=0,
-    spread=0,
-    limited=0,
-    limited_round=0,
-    outvoted_round=0,
-  )
-
-
+# Of the usual size. A strict guard has its two keys instead.
+_UNUSUAL_PERMILLE, _FAR_PERMILLE = 3 * PERMILLE, 20 * PERMILLE
 _NEGLIGIBLE = 1e-12  # A scale and a weight must be positive.
 # Each update is compared with each voter, so their number needs a bound.
 _VOTERS_MAX = 15
@@ -203,43 +90,67 @@ def judge_size(
   is_lone = not is_compared and _is_lone(update, health, rules)
   if not rules.outlier_permille or (is_lone and not update.training.harm):
     return update
-  scale, excess, is_large = 1.0, 0, False
+  scale, excess, is_large, is_unusual = 1.0, 0, False, False
   for i, item in enumerate(update.contributions):
     own, previous = update.scales[i], _find_previous(item.fragment, health)
     median = _find_median(voters[i] if voters else (), own)
     usual = _find_usual_peak(own, median, previous, health, rules)
-    factor = rules.peer_permille
+    factor = rules.peer_permille or _UNUSUAL_PERMILLE
     if previous is None or is_lone:
-      factor = max(factor, rules.outlier_permille)
+      factor = max(factor, _get_far_permille(rules))
     ratio = _divide(own.peak, usual)
-    if ratio > factor:
+    is_huge = ratio > rules.outlier_permille and _exceeds_weights(update, i)
+    if ratio > factor and (rules.is_strict or is_huge):
       scale, excess = min(scale, factor / ratio), max(excess, ratio)
+    is_unusual |= ratio > factor
     is_large |= median is not None and _divide(own.norm, median.norm) > factor
   scale = max(scale, _NEGLIGIBLE)
   weight = _NEGLIGIBLE if excess > rules.outlier_permille else scale
-  verdict = Verdict(scale, weight, large=is_large)
+  verdict = Verdict(scale, weight, large=is_large, unusual=is_unusual)
   return replace(update, verdict=verdict, excess_permille=excess)
+
+
+def _get_far_permille(rules: Rules) -> int:
+  if rules.is_strict:
+    return rules.outlier_permille
+  return min(rules.outlier_permille, _FAR_PERMILLE)
+
+
+def _exceeds_weights(update: Answer, index: int) -> bool:
+  """Whether an update's norm is more than twice that of its fragment.
+
+  No two models of that size are so far apart. Weights that begin at zero count
+  as having a norm of 1.
+  """
+  weights = update.model_norms[index] if update.model_norms else 0
+  return update.scales[index].norm > 2 * max(weights, conduct.NORM_UNIT)
+
+
+def _awaits_probe(update: Answer) -> bool:
+  """Whether a later round can merge an update's work, once it is measured."""
+  verdict = update.verdict
+  is_open = verdict.is_ordinary and verdict.unusual and not update.final
+  return is_open and update.training.is_measuring
 
 
 def judge_round(
   updates: Sequence[Answer], is_majority: bool, health: Health, rules: Rules
 ) -> list[Answer]:
   """Returns all updates of a round with their verdicts."""
-  active = _list_active(updates, health)
+  active = _list_active(updates)
   sizes = zip(*[x.scales for x in active if is_majority], strict=True)
   voters = [_choose_voters(x, rules) for x in sizes]
   judged = [judge_size(x, voters, health, rules) for x in updates]
-  active = _list_active(judged, health)
+  active = _list_active(judged)
   if len(active) == 1:
-    does_harm_count = active[0].verdict.scale < 1
+    does_harm_count = active[0].verdict.unusual
   else:  # A rate that is too high for all learners is not the fault of one.
     does_harm_count = not all(x.training.harm for x in active)
   if not (rules.outlier_permille and does_harm_count):
     return judged
-  largest = _find_largest([_scale_sizes(x) for x in active])
   return [
-    replace(x, verdict=_HARMFUL)
-    if x.training.harm and not _is_small(x, largest, rules)
+    replace(x, verdict=replace(_HARMFUL, large=x.verdict.large))
+    if x.training.harm
     else x
     for x in judged
   ]
@@ -248,7 +159,7 @@ def judge_round(
 def has_jumped(
   fragment: int, size: Scale, health: Health, rules: Rules
 ) -> bool:
-  """Whether a norm exceeds `sync.outlier_factor` times the previous round's.
+  """Whether a norm is far above that of the fragment's previous round.
 
   A learner can tell this by itself, although it does not know its peaks.
   """
@@ -256,7 +167,7 @@ def has_jumped(
   if previous is None or not rules.outlier_permille:
     return False
   expected = conduct.expect_scale(previous, size).norm
-  return _divide(size.norm, expected) > rules.outlier_permille
+  return _divide(size.norm, expected) > _get_far_permille(rules)
 
 
 def compute_scale(update: Answer, merged: Sequence[Answer]) -> float:
@@ -281,8 +192,7 @@ def follow(
   While its weight is negligible, it does that only for each fragment
   separately, which takes some intervals.
   """
-  active = _list_active(merged, health)
-  sound = [x for x in active if not x.verdict.harmful]
+  sound = [x for x in _list_active(merged) if not x.verdict.harmful]
   if not sound:
     return health
   history = list(health.scales) or [None] * rules.schedule.num_fragments
@@ -301,6 +211,39 @@ def follow(
   return replace(health, scales=tuple(history), ceiling=ceiling)
 
 
+def follow_idleness(
+  health: Health, updates: Sequence[Answer], rules: Rules
+) -> Health:
+  """Counts the steps of updates that hardly move, which only names a learner.
+
+  They are far smaller than the upper median of the merged ones. A learner whose
+  loss has relapsed is no measure, because its size may be a fault.
+  """
+  if not rules.outlier_permille:
+    return health
+  if len(updates) == 1 and conduct.has_peers(updates[0], health, rules):
+    return health
+  ranked = sorted(updates, key=_compute_merged_peak)
+  middle = ranked[len(ranked) // 2]
+  if not (usual := _compute_merged_peak(middle)):
+    return health  # The fragment is frozen.
+  records = {x.learner: x for x in health.learners}
+  if conduct.has_relapsed(records[middle.id.learner], health):
+    usual = 0
+  for update in updates:
+    pairs = zip(update.scales, middle.scales, strict=True)
+    peak = sum(conduct.expect_scale(*x).peak for x in pairs)
+    is_small = peak * _FAR_PERMILLE < usual * PERMILLE
+    m = update.id.learner
+    records[m] = conduct.count_idleness(records[m], update, is_small, rules)
+  return replace(health, learners=tuple(records.values()))
+
+
+def _compute_merged_peak(update: Answer) -> int:
+  share = update.verdict.scale if update.checked_ns else 0
+  return int(sum(x.peak for x in update.scales) * share)
+
+
 def _is_lone(update: Answer, health: Health, rules: Rules) -> bool:
   """Whether an update's learner has no peers, and is not already in doubt."""
   record = conduct.find(health, update.id.learner)
@@ -309,12 +252,9 @@ def _is_lone(update: Answer, health: Health, rules: Rules) -> bool:
   )
 
 
-def _list_active(updates: Sequence[Answer], health: Health) -> list[Answer]:
-  """Returns the updates that have steps, of learners that are not idle."""
-  idle = {x.learner for x in health.learners if x.idle}
-  return [
-    x for x in updates if x.id.learner not in idle and x.contributions[0].steps
-  ]
+def _list_active(updates: Sequence[Answer]) -> list[Answer]:
+  """Returns the updates that have steps."""
+  return [x for x in updates if x.contributions[0].steps]
 
 
 def _find_reference(measured: Scale | None, allowed: Scale) -> Scale:
@@ -415,7 +355,8 @@ def is_usual(update: Answer, health: Health, rules: Rules) -> bool:
   """Whether the history alone lets an update be merged as it is."""
   if rules.outlier_permille and update.training.harm:
     return False
-  return judge_size(update, (), health, rules).verdict.is_ordinary
+  judged = judge_size(update, (), health, rules)
+  return judged.verdict.is_ordinary and not _awaits_probe(judged)
 
 
 def review(
@@ -444,7 +385,7 @@ def review(
 def separate_outliers(
   state: SyncerState, t: int, now_ns: int, rules: Rules
 ) -> SyncerState:
-  """Judges the updates of a round that closes, and takes out harmful ones."""
+  """Judges a closing round, and takes out harmful and unmeasured updates."""
   view = state.round_view(t)
   assert view is not None
   sent, awaited = _list_voters(state, view, now_ns, rules)
@@ -452,7 +393,8 @@ def separate_outliers(
   inspected = [x for x in view.answers if x.scales]
   judged = judge_round(inspected, is_majority, state.health, rules)
   harmful = [x for x in judged if x.verdict.harmful]
-  outliers = harmful[: len(judged) - rules.quorum_min]
+  waiting = [x for x in judged if _awaits_probe(x)]
+  outliers = (harmful + waiting)[: len(judged) - rules.quorum_min]
   left_out = {x.id for x in outliers}
   merged = [_admit(x) for x in judged if x.id not in left_out]
   return state.change_round(
@@ -478,7 +420,7 @@ def record_round(
     records[m] = conduct.record_update(record, update, is_dispensable, rules)
   learners = tuple([records[m] for m in sorted(records)])
   health = replace(health, learners=learners)
-  if trained := [x for x in updates if x.contributions[0].steps]:
+  if trained := _list_active(updates):
     health = follow_idleness(health, trained, rules)
   return follow(
     health, view.answers, view.representative, rules, is_warmup=is_warmup
@@ -501,9 +443,7 @@ def _list_voters(
   since_ns = now_ns - PATIENCE * rules.dead_after_ns
   arrived = {x.id.learner for x in view.answers if x.scales}
   distrusted = {
-    x.learner
-    for x in state.health.learners
-    if x.excluded or x.strikes or x.idle
+    x.learner for x in state.health.learners if x.excluded or x.strikes
   }
   trusted = [x for x in state.learners if x.learner not in distrusted]
   awaited = [

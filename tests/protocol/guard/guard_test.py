@@ -1,4 +1,4 @@
-"""Which updates the syncer limits or refuses, and what their learners get."""
+"""Which updates a strict guard limits or refuses, and what learners get."""
 
 import pytest
 from msgspec.structs import replace
@@ -12,12 +12,17 @@ from tests.protocol.scenario import STEP_NS, Learner, Syncer, make_rules
 
 USUAL = 1_000_000
 HARM = 52.0, 2.0  # the losses of its own parameters and of the merged model
+STRICT = {"outlier_permille": 20_000, "peer_permille": 3_000}
 
 
 class Run:
   """A syncer and learners whose updates a test chooses."""
 
+  guard = STRICT
+  model_norms = ()
+
   def __init__(self, count, fragments=1, loss=2.0, rounds=None, **changes):
+    changes = self.guard | changes
     self.rules, self.loss = make_rules(fragments, fragments, 2, **changes), loss
     self.lives = dict.fromkeys(range(count), 1)
     self.syncer, self.commit = Syncer(self.rules), None
@@ -37,15 +42,17 @@ class Run:
 
   def send(self, m, norm, *, peak=None, rise=0, harm=None, rate=None, **header):
     loss = None if self.loss is None else self.loss + rise
-    header |= {"training": Training(loss, None, rate, harm=harm)}
+    is_measuring = header.pop("is_measuring", False)
+    training = Training(loss, None, rate, harm=harm, is_measuring=is_measuring)
+    header |= {"training": training}
     header.setdefault("steps", self.rules.schedule.interval)
     header.setdefault("life_steps", max(header["steps"], 8))
     life, attempt = self.lives[m], header.get("attempt", 1)
     commands = self.syncer.offers(self.t, m, incarnation=life, **header)
     if commands.of(syncer_types.Check):
       key = AnswerId(self.t, m, life, attempt)
-      peaks = (peak or norm // 10,)
-      self.syncer.feed(syncer_types.AnswerChecked(key, None, (norm,), peaks))
+      sizes = (norm,), (peak or norm // 10,), self.model_norms
+      self.syncer.feed(syncer_types.AnswerChecked(key, None, *sizes))
 
   def close(self):
     """Lets the grace window pass; returns the merged learners, if any."""
@@ -221,7 +228,7 @@ def test_norms_that_stay_large_are_only_named():
   assert not any(named[:47]) and all(named[47:72]) and not any(named[72:])
   (finding,) = named[50]
   assert (finding.learner, finding.kind) == (1, "large")
-  assert "does not limit them" in finding.text and not finding.current
+  assert "not limit them" in finding.text and not finding.current
 
 
 @pytest.mark.parametrize(
@@ -256,7 +263,7 @@ def test_the_history_of_format_14_keeps_its_meaning(peak):
 
 
 def test_one_wrong_value_is_limited_although_the_norm_is_usual():
-  run = Run(2, rounds=conduct.START_INTERVALS)
+  run = Run(2)
   run.send(1, USUAL, peak=9 * USUAL)
   run.round(USUAL)
   assert run.scales() == [1, 0.033]
@@ -559,7 +566,7 @@ def test_learners_that_learn_harder_data_are_not_named(ends):
 
 
 def test_the_wait_of_a_held_update_is_not_taken_for_latency():
-  syncer = Syncer(make_rules(1, 1, 1))
+  syncer = Syncer(make_rules(1, 1, 1, **STRICT))
   syncer.member(1)
   for t in range(1, 4):
     syncer.offers(t, 0)
