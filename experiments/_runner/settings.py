@@ -22,6 +22,8 @@ _MAIN = (
   "sync.interval_steps",
   "sync.overlap_steps",
   "sync.quorum_min",
+  "sync.outlier_factor",
+  "sync.peer_factor",
   "sync.warmup_steps",
   "codec.up",
   "codec.down",
@@ -40,8 +42,10 @@ _MAIN = (
   "data.order",
   "stop.merge_all",
 )
-# Results before release 0.10.0 leave these keys out where they have this value.
-_UNSTATED = {"sync.warmup_steps": 0, "outer.spectral": False}
+# Results before release 0.11.0 leave these keys out where they have this value.
+STRICT_GUARD = {"sync.outlier_factor": 20.0, "sync.peer_factor": 3.0}
+# So do results before release 0.10.0 with the other keys here.
+_UNSTATED = {"sync.warmup_steps": 0, "outer.spectral": False, **STRICT_GUARD}
 
 
 def list_in_effect(config: Config) -> Keys:

@@ -9,25 +9,23 @@ rate. The run is compared with one in which that learner leaves when the fault
 begins. The models' losses have different units, so only their ratios mean
 anything. The settings below are those of the first seed.
 
-In the runs "faulty loop", the guard treats the learners as it treats joined
-loops: they take no probes, and they are never restarted. The guard was not
-tuned on these seeds.
-
-On average, a fault costs -1.2% in both forms, because a learner with a mild
-fault still adds to the training. Three faults cost more than 1% in programs,
-and four in loops. **The worst costs 3.7%**: its steps grow to 11 times the
-usual size. Steps in the wrong direction and slight noise cost up to 2%.
-
-Fifty seeds do not show the worst case. A fault of a few times the usual size
-can raise the loss of a sound learner that has its kind of data to itself, and
-the guard then names or refuses that one.
+Each fault runs without a guard, with the defaults, and with the strict keys
+`sync.outlier_factor=20` and `sync.peer_factor=3`. In the runs "loop", the guard
+treats the learners as it treats joined loops: they take no probes, and they are
+never dismissed. The runs "gross" have the defaults and another fault: values
+that are not finite, huge noise or, in a program, steps that diverge. The guard
+was not tuned on these seeds.
 """
+
+import functools
+from typing import Any
 
 from .._runner.claims import WorstSeedClaim
 from ..study import Claim, Study
 
-_FAULTY, _GONE = {"learner": "faulty"}, {"learner": "leaves"}
-_LOOP = {"learner": "faulty loop"}
+_GONE = {"learner": "leaves"}
+_LOOP = {"options.as_loop": True}
+_STRICT = {"sync.outlier_factor": 20.0, "sync.peer_factor": 3.0}
 
 
 def _write_baseline_script(seed: int) -> str:
@@ -37,26 +35,52 @@ def _write_baseline_script(seed: int) -> str:
   return faults.draw(seed).write_script(leaves=True)
 
 
+def _draw_gross(field: str, as_loop: bool, seed: int) -> Any:
+  from ._workloads import faults
+
+  return getattr(faults.draw_gross(seed, as_loop=as_loop), field)
+
+
+def _make_gross(*, as_loop: bool) -> dict[str, Any]:
+  return {
+    f"options.fault.{x}": functools.partial(_draw_gross, x, as_loop)
+    for x in ("kind", "size", "ramp")
+  }
+
+
+def _claim_contained(label: str) -> list[Claim]:
+  runs = {"learner": label}
+  return [
+    Claim(f"{label}: mean loss vs. leaving", runs, _GONE, below=1),
+    WorstSeedClaim(f"{label}: worst loss vs. leaving", runs, _GONE, below=4),
+  ]
+
+
 STUDY = Study(
   paper="",
   config="experiments/studies/_workloads/faults.py",
   grid={
     "learner": {
-      "faulty": {},
-      "faulty loop": {"options.as_loop": True},
+      "no guard": {"sync.outlier_factor": 0.0},
+      "program": {},
+      "loop": _LOOP,
+      "strict program": _STRICT,
+      "strict loop": _STRICT | _LOOP,
+      "gross program": _make_gross(as_loop=False),
+      "gross loop": _make_gross(as_loop=True) | _LOOP,
       "leaves": {"faults": _write_baseline_script},
     }
   },
   # A seed draws one batch for all its runs, so no program need be asked.
   keys={"variant": str, "derived": ("batch",)},
   claims=[
-    Claim("mean loss vs. the run without it", _FAULTY, _GONE, below=1),
-    WorstSeedClaim("worst loss vs. that run", _FAULTY, _GONE, below=4),
-    Claim("loops: mean loss vs. the run without it", _LOOP, _GONE, below=1),
-    WorstSeedClaim("loops: worst loss vs. that run", _LOOP, _GONE, below=4),
+    *_claim_contained("gross program"),
+    *_claim_contained("gross loop"),
+    *_claim_contained("strict program"),
+    *_claim_contained("strict loop"),
   ],
   baseline=_GONE,
   tokens=(0,),
-  seeds=50,
-  first_seed=124_000,
+  seeds=16,
+  first_seed=131_200,
 )

@@ -9,11 +9,11 @@ import pytest
 from ddiloco.config import from_dict
 from ddiloco.engine.learner.guard import LossProbe
 from ddiloco.engine.learner.step_checks import MergedStep
-from experiments._runner import pages
 from experiments.studies import drawn_faults
 from experiments.studies._workloads import draws, faults
 from experiments.studies._workloads.draws import Workload
 from experiments.studies._workloads.faults import Case, Fault
+from tests.configs import STRICT_GUARD
 from tests.sim import runs
 
 THREE = Workload(faults.BUILT_IN, recipe="auto")
@@ -21,8 +21,9 @@ STUDY = drawn_faults.STUDY
 SEEDS = range(STUDY.first_seed, STUDY.first_seed + STUDY.seeds)
 
 
-def simulate(case, workdir, *, leaves=False, rounds=None):
+def simulate(case, workdir, *, leaves=False, rounds=None, sync=STRICT_GUARD):
   config = faults.make_config(case)
+  config.sync.update(sync)
   config.stop.rounds = rounds or config.stop.rounds
   script = case.write_script(leaves=leaves)
   store = runs.train(
@@ -33,29 +34,16 @@ def simulate(case, workdir, *, leaves=False, rounds=None):
 
 def test_the_published_seeds_draw_every_kind_of_case():
   cases = [faults.draw(seed) for seed in SEEDS]
-  assert len(set(cases)) == 50 and cases[0] == faults.draw(SEEDS[0])
+  assert len(set(cases)) == STUDY.seeds and cases[0] == faults.draw(SEEDS[0])
   assert {(x.fault.kind, bool(x.fault.ramp)) for x in cases} == set(
     itertools.product(faults.SIZES, (False, True))
   )
   assert {x.event for x in cases} == set(faults.EVENTS)
   assert {x.workload.data for x in cases} == set(draws.SHARED_DATA)
   assert {x.workload.last + 1 for x in cases} == {2, 3, 4, 6, 8}
-  assert sum(x.workload.model == faults.BUILT_IN for x in cases) >= 15
-
-
-def test_the_worst_faults_of_loops_are_those_that_the_page_describes():
-  kept = pages.published("drawn_faults")["runs"]
-  by_seed = {(x["labels"]["learner"], x["seed"]): x for x in kept}
-
-  def compare(seed):
-    return (
-      by_seed["faulty loop", seed]["loss"] / by_seed["leaves", seed]["loss"]
-    )
-
-  worst = sorted({x["seed"] for x in kept}, key=compare, reverse=True)[:3]
-  assert [round(100 * (compare(x) - 1)) for x in worst] == [4, 2, 2]
-  kinds = [faults.draw(x).fault.kind for x in worst]
-  assert kinds == ["factor", "direction", "noise"]
+  assert sum(x.workload.model == faults.BUILT_IN for x in cases) >= 4
+  gross = [faults.draw_gross(seed, as_loop=False) for seed in SEEDS]
+  assert {x.kind for x in gross} == set(faults.GROSS_SIZES)
 
 
 @pytest.mark.soak
@@ -84,6 +72,55 @@ def test_a_loop_that_steps_in_the_wrong_direction_is_refused(
   assert summary["eval"]["loss"] < bound * baseline["eval"]["loss"]
   assert summary["tokens_lost"]["refused:outlier"] > 0
   assert [x["incarnations"] for x in summary["learners"].values()] == [1, 1, 1]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+  ("kind", "size", "as_loop", "warning"),
+  [
+    ("not finite", 1, False, None),
+    ("not finite", 1, True, None),
+    ("huge", 100, False, "by its own steps"),
+    ("huge", 100, True, "refused for their size"),
+    ("huge", 1e15, True, "refused for their size"),
+    ("diverges", 100, False, "by its own steps"),
+    ("diverges", 700, False, "by its own steps"),
+  ],
+)
+def test_the_defaults_contain_a_gross_fault(
+  kind, size, as_loop, warning, tmp_path
+):
+  check_gross_fault(kind, size, as_loop, warning, tmp_path)
+
+
+@pytest.mark.slow
+def test_the_defaults_keep_a_diverging_program_out_of_the_model(tmp_path):
+  check_gross_fault("diverges", 300, False, "by its own steps", tmp_path)
+
+
+def check_gross_fault(kind, size, as_loop, warning, workdir):
+  case = Case(make_pair(as_loop), Fault(kind, size, onset=100))
+  _, baseline = simulate(case, workdir / "without", leaves=True, sync={})
+  _, summary = simulate(case, workdir / "with", sync={})
+  assert summary["eval"]["loss"] < 1.02 * baseline["eval"]["loss"]
+  reason = "outlier" if warning else "non_finite"
+  assert summary["tokens_lost"][f"refused:{reason}"] > 0
+  assert not warning or any(warning in x for x in summary["warnings"])
+
+
+def make_pair(as_loop):
+  return Workload("images", slowdowns=(1, 1), recipe="auto", as_loop=as_loop)
+
+
+@pytest.mark.slow
+def test_by_default_a_loop_with_wrong_steps_is_only_named(tmp_path, caplog):
+  case = Case(make_pair(as_loop=True), Fault("direction", 2.0, onset=100))
+  _, summary = simulate(case, tmp_path, sync={})
+  assert "refused:outlier" not in summary["tokens_lost"]
+  assert summary["eval"]["loss"] > summary["eval"]["initial_loss"]
+  named = "learner 1 has a training loss of"
+  assert any(x.startswith(named) for x in summary["warnings"])
+  assert named in caplog.text
 
 
 @pytest.mark.slow

@@ -27,6 +27,7 @@ from experiments.studies._workloads import config as workload_config
 from experiments.studies._workloads import draws
 from experiments.studies._workloads.draws import Workload
 from experiments.studies._workloads.program import Program
+from tests.configs import STRICT_GUARD
 from tests.live.processes import DEADLINE_S
 from tests.sim import runs
 
@@ -58,6 +59,19 @@ CASES = {
     growth_steps=48, has_idle_peer=True, slowdowns=TWO
   ),
 }
+# In each, one learner's updates are far above the usual size.
+OUTSIZED = {
+  "a drifting task": Workload(
+    "drifting", data="one changes", drift_rounds=50, slowdowns=TWO
+  ),
+  "a solver with new data": Workload(
+    "k-means", data="one changes", starts_solved=True, slowdowns=TWO
+  ),
+  "an idle peer and no loss": Workload(
+    "images", reports="nothing", has_idle_peer=True, slowdowns=TWO
+  ),
+  "a layer initializes itself": Workload("normalized", event="joins"),
+}
 
 
 # In each, a learner's own loss is well above that of the merged model.
@@ -74,12 +88,15 @@ FLAT_CASES = {
 def test_the_published_seeds_draw_every_practice_often():
   first = ordinary.STUDY.first_seed
   drawn = [draws.draw(first + i) for i in range(ordinary.STUDY.seeds)]
-  assert len(set(drawn)) == 100 and drawn[7] == draws.draw(first + 7)
+  assert len(set(drawn)) == len(drawn) and drawn[7] == draws.draw(first + 7)
   assert sum(x.batch in draws.TINY_BATCHES for x in drawn) >= 20
   assert sum(x.has_idle_peer for x in drawn) >= 10
-  assert sum(x.growth_steps > 0 and not x.last for x in drawn) >= 10
+  assert sum(x.growth_steps > 0 and not x.last for x in drawn) >= 3
   assert sum(x.growth_steps > 0 and x.last > 0 for x in drawn) >= 10
-  assert {x.model for x in drawn} == {*draws.MODELS, *draws.FLAT_MODELS}
+  others = draws.DRIFTING_MODELS, draws.SOLVERS, (draws.SELF_INITIALIZING,)
+  assert all(sum(x.model in kind for x in drawn) >= 9 for kind in others)
+  models = itertools.chain(draws.MODELS, draws.FLAT_MODELS, *others)
+  assert {x.model for x in drawn} == set(models)
   axes = {
     "model": draws.FLAT_MODELS,
     "rounds": (draws.ROUNDS, draws.LONG_ROUNDS),
@@ -91,7 +108,7 @@ def test_the_published_seeds_draw_every_practice_often():
   }
   for axis, values in axes.items():
     for value in values:
-      assert sum(getattr(x, axis) == value for x in drawn) >= 10
+      assert sum(getattr(x, axis) == value for x in drawn) >= 2
 
 
 def test_one_bad_seed_fails_a_claim_about_the_worst():
@@ -167,6 +184,19 @@ def test_a_drawn_workload_is_left_alone(seed, tmp_path):
 @pytest.mark.parametrize("case", CASES)
 def test_a_difficult_workload_is_left_alone(case, tmp_path):
   check_simulated(CASES[case], tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", OUTSIZED)
+@pytest.mark.ci_cases("a solver with new data")
+def test_loops_train_as_without_a_guard(case, tmp_path):
+  workload = dataclasses.replace(OUTSIZED[case], as_loop=True)
+  _, summary = simulate(workload, tmp_path / "on")
+  _, unguarded = simulate(workload, tmp_path / "off", outlier_factor=0.0)
+  assert summary["params_digest"] == unguarded["params_digest"]
+  assert summary["eval"]["loss"] < 0.9 * summary["eval"]["initial_loss"]
+  strict, _ = simulate(workload, tmp_path / "strict", **STRICT_GUARD)
+  assert any(x.limited for x in strict.learners)
 
 
 @pytest.mark.parametrize(

@@ -3,11 +3,11 @@
 import dataclasses
 import random
 
-from experiments.studies._workloads import draws, perceptrons, tasks
+from experiments.studies._workloads import draws, tasks
 
 _INTERVAL = 24
 _LEARNERS = (1, 2, 4, 8, 2, 4, 8, 2, 3, 4, 8, 1)  # Seeds take them in turn.
-_MODELS = ("text", "images", "sparse", *tasks.FINE_TUNED, *perceptrons.MODELS)
+_MODELS = ("text", "images", "sparse", *tasks.FINE_TUNED, *draws.FLAT_MODELS)
 _MERGES = (3, 6, 12, 12, 12, 24, 24, 40)
 _LONG_MERGES, _LONG_EVERY = 500, 17
 _STEP_S, _START_STEPS, _RESTART_STEPS = 0.1, 10, 30
@@ -65,7 +65,7 @@ def draw(seed: int) -> Script:
   count = _LEARNERS[seed % len(_LEARNERS)]
   model, merges = rng.choice(_MODELS), rng.choice(_MERGES)
   if seed % _LONG_EVERY == 0:  # Only small models are quick enough for that.
-    model, merges = rng.choice(perceptrons.MODELS), _LONG_MERGES
+    model, merges = rng.choice(draws.FLAT_MODELS), _LONG_MERGES
   rounds = merges * _INTERVAL
   speeds = rng.choice(((1.0,), (1.0, 1.0, 1.25, 2.0, 3.0)))
   slowdowns = [1.0, *rng.choices(speeds, k=count - 1)]

@@ -29,7 +29,7 @@ def make_config(workload: draws.Workload) -> ml_collections.ConfigDict:
   config.stop.rounds, config.stop.tokens = workload.rounds, 0
   config.eval.every_rounds = 0
   config.sync.num_fragments = workload.fragments
-  if workload.model in perceptrons.MODELS:
+  if workload.model in (*perceptrons.MODELS, *draws.SOLVERS):
     config.sync.num_fragments = perceptrons.TENSORS
   if not workload.keeps_state:
     config.recovery.donors_max = config.recovery.checkpoint_rounds_max = 0

@@ -7,6 +7,9 @@ import random
 ROUNDS, LONG_ROUNDS = 288, 720  # 12 and 30 intervals at the default H
 MODELS = ("text", "images", "sparse", "adapters")
 FLAT_MODELS = ("plateau", "policy")  # Their training loss does not fall.
+DRIFTING_MODELS = ("drifting", "tuning", "lora")  # They have been trained.
+SOLVERS = ("k-means", "factors")
+SELF_INITIALIZING = "normalized"
 BATCH = 64
 TINY_BATCHES = (4, 8)
 OPTIMIZERS = ("adamw", "sgd", "lion", "adagrad", "accumulating")
@@ -17,7 +20,7 @@ EVENTS = ("none", "joins", "leaves", "restarts", "replaced", "syncer away")
 # With these, the other learners still cover the task if the last one leaves.
 SHARED_DATA = ("alike", "two kinds", "one is easier", "one is harder")
 COURSES = ("falls", "nears zero", "one rises", "all rise")  # of the losses
-_GROWTH, _IDLE_FACTOR = 1000, 1e-3
+_GROWTH, _IDLE_FACTOR = 1000, 1e-4
 
 
 @dataclasses.dataclass(frozen=True)
@@ -43,6 +46,8 @@ class Workload:
   as_loop: bool = False  # The guard treats each learner as a joined loop.
   growth_steps: int = 0  # in which the steps grow a thousandfold, unreported
   has_idle_peer: bool = False  # The last learner hardly moves.
+  drift_rounds: int = 0  # over which the data changes
+  starts_solved: bool = False  # A solver has converged before the run.
 
   @property
   def last(self) -> int:
@@ -98,6 +103,10 @@ class Workload:
       "one is harder": 0,
     }[self.data]
 
+  def compute_drift(self, t: int) -> float:
+    """Returns the share of a batch that has changed by round t, if any does."""
+    return min(max(t - self.data_round + 1, 0) / (self.drift_rounds + 1), 1.0)
+
   def list_remaining(self) -> range:
     """Returns the learners that train until the end."""
     return range(self.event in ("leaves", "replaced"), self.last + 1)
@@ -144,7 +153,8 @@ def draw(seed: int, *, extremes: bool = True) -> Workload:
     workload = dataclasses.replace(workload, model="images")
   if not extremes:
     return workload
-  return _draw_step_sizes(_draw_extremes(workload, rng), rng)
+  workload = _draw_step_sizes(_draw_extremes(workload, rng), rng)
+  return _draw_other_kinds(workload, rng)
 
 
 def _draw_extremes(workload: Workload, rng: random.Random) -> Workload:
@@ -167,18 +177,37 @@ def _draw_extremes(workload: Workload, rng: random.Random) -> Workload:
 
 
 def _draw_step_sizes(workload: Workload, rng: random.Random) -> Workload:
-  """May add growing steps, of a lone learner too, and an idle peer.
-
-  Only a loss that falls can tell an idle peer from a faulty learner, so the
-  other workloads get none.
-  """
+  """May add growing steps, of a lone learner too, and an idle peer."""
   if rng.random() < 0.3:
     workload = dataclasses.replace(workload, growth_steps=rng.randrange(12, 97))
     if rng.random() < 0.35:
       return dataclasses.replace(workload, slowdowns=(1.0,), event="none")
-  falls = workload.reports != "nothing" and workload.model not in FLAT_MODELS
-  is_idle = falls and rng.random() < 0.4
-  return dataclasses.replace(workload, has_idle_peer=is_idle)
+  return dataclasses.replace(workload, has_idle_peer=rng.random() < 0.2)
+
+
+def _draw_other_kinds(workload: Workload, rng: random.Random) -> Workload:
+  """May choose a drifting task, a solver or a layer that initializes itself."""
+  other = dataclasses.replace(workload, course="falls", rounds=ROUNDS)
+  match rng.choices(("drift", "solver", "layer", "none"), (1, 1, 1, 4))[0]:
+    case "drift":
+      return dataclasses.replace(
+        other,
+        model=rng.choices(DRIFTING_MODELS, (2, 1, 1))[0],
+        reports=rng.choice(("loss", "loss and rate")),
+        data=rng.choices(("one changes", "all change"), (3, 1))[0],
+        drift_rounds=rng.randrange(24, 97),
+      )
+    case "solver":
+      return dataclasses.replace(
+        other,
+        model=rng.choice(SOLVERS),
+        starts_solved=rng.random() < 0.5,
+        growth_steps=0,
+        has_idle_peer=False,
+      )
+    case "layer":
+      return dataclasses.replace(other, model=SELF_INITIALIZING)
+  return workload
 
 
 def _decay(progress: float) -> float:

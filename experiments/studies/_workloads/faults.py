@@ -9,9 +9,16 @@ The last learner has the fault, and reports its loss and its learning rate:
              whose logarithm has a deviation of 2 to 8. A restart cures that,
              but no other fault.
 
-Sizes are drawn uniformly on a logarithmic scale. Half of the faults begin at
-once, and the others grow over one to four intervals. Half of the runs train the
-built-in model, and the others a small one with a drawn optimizer and schedule.
+A seed also draws a gross fault for the same run, which begins at once:
+
+  not finite  Each step sets one value of every tensor to NaN.
+  huge        Each step adds noise of deviation 100 to 1,000,000.
+  diverges    Its steps are multiplied by 100 to 1,000. Only programs get this.
+
+Sizes are drawn uniformly on a logarithmic scale. Half of the other faults begin
+at once, and the rest grow over one to four intervals. A quarter of the runs
+train the built-in model, and the others a small one with a drawn optimizer and
+schedule.
 Most of the small ones have unlike data: two kinds, or wrong targets on the
 faulty learner or on all others. The faulty learner never has a kind to itself,
 so the run without it has the same task. To simulate the fault of seed 7:
@@ -37,8 +44,13 @@ SIZES = {
   "noise": (0.003, 0.3),
   "state": (2.0, 8.0),
 }
+GROSS_SIZES = {
+  "not finite": (1.0, 1.0),
+  "huge": (1e2, 1e6),
+  "diverges": (1e2, 1e3),
+}
 EVENTS = ("none", "outage", "restart", "throttle")
-_MODELS = (BUILT_IN,) * 3 + ("text", "images", "sparse")
+_MODELS = (BUILT_IN, "text", "images", "sparse")
 # A slow learner whose layers are still frozen would cost even without a fault.
 _SCHEDULES = tuple(x for x in draws.SCHEDULES if x != "unfreeze")
 
@@ -84,7 +96,7 @@ def draw(seed: int) -> Case:
   kind = rng.choice(list(SIZES))
   fault = Fault(
     kind,
-    size=round(math.exp(rng.uniform(*map(math.log, SIZES[kind]))), 4),
+    size=_draw_size(rng, SIZES[kind]),
     onset=rng.randrange(60, 168),
     ramp=rng.choice((0, rng.randrange(24, 97))),
   )
@@ -104,6 +116,18 @@ def draw(seed: int) -> Case:
     slowdowns=(1.0, *rng.choices((1.0, 1.0, 1.25, 2.0), k=count - 1)),
   )
   return Case(workload, fault, rng.choice(EVENTS))
+
+
+def draw_gross(seed: int, *, as_loop: bool) -> Fault:
+  """Returns the gross fault of a seed, for a program or for a loop."""
+  rng = random.Random(f"gross fault {seed}")
+  kinds = [x for x in GROSS_SIZES if not (as_loop and x == "diverges")]
+  kind = kinds[seed % len(kinds)]
+  return Fault(kind, _draw_size(rng, GROSS_SIZES[kind]), draw(seed).fault.onset)
+
+
+def _draw_size(rng: random.Random, bounds: tuple[float, float]) -> float:
+  return round(math.exp(rng.uniform(*map(math.log, bounds))), 4)
 
 
 def get_config(seed: str = "0") -> ml_collections.ConfigDict:

@@ -8,10 +8,10 @@ import numpy as np
 
 from ddiloco.config import Config
 from ddiloco.lm import program as built_in
-from experiments.studies._workloads import faults
+from experiments.studies._workloads import faults, solvers
 from experiments.studies._workloads import program as small
 
-Program = built_in.LanguageModel | small.Program
+Program = built_in.LanguageModel | small.Program | solvers.Solver
 
 
 def build(config: Config, learner: int | None, *, cache_dir: str) -> Program:
@@ -44,11 +44,13 @@ class _FaultyStep:
       return self._step(self._damage_state(state, strength), batch, clock)
     before = jax.tree.map(np.array, state.params)  # The step donates them.
     state, metrics = self._step(state, batch, clock)
-    factor = {"direction": -size, "factor": size}.get(kind, 1.0)
+    factor = {"direction": -size, "factor": size, "diverges": size}.get(kind, 1)
 
     def spoil(old: np.ndarray, new: jax.Array) -> jax.Array:
       step = (1 + strength * (factor - 1)) * (np.asarray(new) - old)
-      if kind == "noise":
+      if kind == "not finite":
+        step.flat[0] = np.nan
+      if kind in ("noise", "huge"):
         step += strength * size * self._rng.standard_normal(old.shape, "f")
       return jax.device_put(old + step, new.sharding if new.committed else None)
 

@@ -11,7 +11,7 @@ import optax
 from jax.flatten_util import ravel_pytree
 
 from ddiloco.config import Config
-from experiments.studies._workloads import draws, tasks
+from experiments.studies._workloads import draws, perceptrons, solvers, tasks
 from experiments.studies._workloads.tasks import Batch, Params
 
 # Each optimizer at a learning rate of 1, and its peak learning rate.
@@ -36,9 +36,11 @@ class State(NamedTuple):
 
 def build(
   config: Config, learner: int | None, *, cache_dir: str = ""
-) -> Program:
+) -> Program | solvers.Solver:
   """Returns the program of the workload in `config.options`."""
-  return Program(draws.Workload(**config.options), config.seed, learner or 0)
+  workload = draws.Workload(**config.options)
+  kind = solvers.Solver if workload.model in draws.SOLVERS else Program
+  return kind(workload, config.seed, learner or 0)
 
 
 class Program:
@@ -87,6 +89,10 @@ class Program:
     inputs, targets = tasks.draw_examples(
       workload.model, domain, rng, len(batch), easy=is_easy
     )
+    if domain and workload.drift_rounds:
+      old = tasks.draw_examples(workload.model, 0, rng, len(batch))
+      new = round(workload.compute_drift(clock) * len(batch))
+      inputs[new:], targets[new:] = (x[new:] for x in old)
     wrong = round(workload.compute_hardness(m, step) * len(batch))
     targets[:wrong] = np.roll(targets[:wrong], 1)
     return Batch(inputs, targets, m)
@@ -96,6 +102,9 @@ class Program:
   ) -> tuple[State, dict[str, jax.typing.ArrayLike]]:
     """Takes one step on the batches' mean gradient; reports the first loss."""
     workload, step = self._workload, int(state.steps)
+    if workload.model == draws.SELF_INITIALIZING and not step:
+      params = perceptrons.normalize(state.params, batches[0].inputs)
+      state = state._replace(params=params)
     rate = _OPTIMIZERS[workload.optimizer][1] * workload.compute_rate(step)
     if workload.optimizer == "sgd":  # A tiny batch would diverge otherwise.
       rate *= (workload.batch / draws.BATCH) ** 0.5

@@ -12,9 +12,13 @@
   policy    On-policy GRPO on a contextual bandit, with inputs as in `plateau`.
             Its loss is the KL term, which starts at zero and rises. Its
             held-out loss is minus the logarithm of the expected reward.
+  drifting  Fine-tunes a regression that fits its first task. The second domain
+            is another task, on other inputs.
+  normalized  A regression on tiny inputs. In each process's first step, its
+            first layer sets its gain and its shift from the batch.
 
 The first six share a residual trunk, whose tensors differ in shape and in
-scale. The last two are perceptrons of four tensors; see `perceptrons`.
+scale. The last four are perceptrons; see `perceptrons`.
 """
 
 import argparse
