@@ -41,7 +41,7 @@ from ddiloco.config import spelling
 from ddiloco.config.types import SECOND_NS
 
 PRESENCE = ("start", "stop")  # the kinds that change who is there
-FACTOR_MAX = 1_000_000  # in thousandths
+FACTOR_MAX = 1_000_000_000  # in thousandths
 LIMIT = 2**63  # Of rounds, learners and nanoseconds.
 
 

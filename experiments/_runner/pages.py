@@ -731,6 +731,10 @@ train on State of the Union addresses. The preset `dense_tiny` has 0.1 M
 parameters, and `dense_small` has 0.8 M. Keys such as `model.width` override a
 preset. The training text has 11.4 M tokens, so longer runs repeat it.
 
+**The guard.** Runs of releases before 0.11.0 had
+[a strict guard](../../docs/explanation/faulty_learners.md#the-strict-guard),
+with `sync.outlier_factor=20` and `sync.peer_factor=3`.
+
 **Hardware.** All studies ran on two shared CPU cores, of an AMD EPYC or an
 Intel Xeon. Except in [geo](geo.md) and the runs of SmolLM2, time is
 simulated, so the machine affects only the core minutes and floating-point

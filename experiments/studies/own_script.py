@@ -13,6 +13,7 @@ other seeds of the same generator, and on a transformer.
   *gain* is how far that lowers the held-out loss.
 - **joined** has the defaults of `ddiloco.join`, except for 4 fragments instead
   of 24. It runs in simulated time, and the guard treats its learners as loops.
+  The published runs had the strict guard, which was the default then.
 
 Each loss is divided by that of the script alone. Scripts whose learners read
 unlike data, such as different alphabets, are a group of their own, from seeds

@@ -109,8 +109,9 @@ def summarize(config, keys):
   """Returns a digest of these keys, and the batch and `DERIVED` in full."""
   values = flatten(config.to_dict())
   values["learners.step_version"] = 2  # The record's digests cover this key.
-  if values["sync.outlier_factor"] == 1000:  # They cover its earlier default.
-    values["sync.outlier_factor"] = 20.0
+  # They also cover the guard's earlier defaults.
+  if (values["sync.outlier_factor"], values["sync.peer_factor"]) == (1000, 0):
+    values |= {"sync.outlier_factor": 20.0, "sync.peer_factor": 3.0}
   batch = [values.pop(f"learners.{name}") for name in BATCH]
   derived = [values.pop(key) for key in DERIVED]
   del values["recipe_chose"]
