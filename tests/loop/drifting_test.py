@@ -48,7 +48,8 @@ def test_the_new_task_is_learned_and_nothing_is_refused(tmp_path):
 
   with ThreadPoolExecutor(2) as threads:
     list(threads.map(train, range(2)))
-  errors = np.stack(ddiloco.load_params(tmp_path)) - TRUTH
+  final = ddiloco.load_params(tmp_path)
+  errors = np.stack([final[str(i)] for i in range(OUTPUTS)]) - TRUTH
   for task in np.split(errors, 2, axis=1):
     assert NOISE**2 + INPUTS * np.mean(task**2) < 0.27  # The new one had 16.
   assert "outlier" not in ddiloco.load_tables(tmp_path).updates["refusal"]

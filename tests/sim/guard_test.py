@@ -67,7 +67,7 @@ def test_a_multiplied_update_is_scaled_down_and_replays(tmp_path):
 
 
 @pytest.mark.parametrize("quorum", [1, 2])
-@pytest.mark.parametrize(("sync", "factor"), [(STRICT_GUARD, 1000), ({}, 10**5)])
+@pytest.mark.parametrize("sync, factor", [(STRICT_GUARD, 1000), ({}, 10**5)])
 def test_an_update_that_is_scaled_to_nothing_is_not_merged_work(
   tmp_path, quorum, sync, factor
 ):
