@@ -11,8 +11,8 @@ anchor, but leaves its values alone. Each update then brings the run closer to
 them, whatever the codec and the outer step have made of the earlier ones.
 
 The fragment is released once the versions have stopped coming closer. Its next
-update has all that is still unmerged, as after an outage. So a hold costs no
-step, and an ordinary step that is mistaken for a jump only delays a few merges.
+update has all that is still unmerged, as after an outage. So an ordinary
+step that is mistaken for a jump only delays a few merges.
 """
 
 import math
@@ -35,7 +35,7 @@ class JumpCheck(Observer):
   """Has the weights held if the first step is much larger than the second.
 
   A peer's version may arrive before the second step. So until then they are
-  held if a tensor has moved far.
+  held if a tensor has moved far, and otherwise kept in case they are needed.
   """
 
   def __init__(
@@ -45,7 +45,7 @@ class JumpCheck(Observer):
     self._paths, self._is_behind = paths, is_behind
     self._start = self._sample(leaves)  # of the next step, if that is needed
     self._first: float | None = None  # the size of the first step
-    self._holds = False
+    self._holds: bool | None = False
 
   def before_step(self, step: LoopStep) -> None:
     """See `Observer`."""
@@ -70,7 +70,7 @@ class JumpCheck(Observer):
       self._holds, self._start = _STEPS_IN_A_JUMP * size < self._first, []
     elif least < size < math.inf and not self._is_behind():
       self._first = size
-      self._holds = any(moved > _FAR * norm > 0 for moved, norm in moves)
+      self._holds = any(x > _FAR * norm > 0 for x, norm in moves) or None
     else:
       self._start = []
 
@@ -88,6 +88,7 @@ class Hold:
   def __init__(self, num_fragments: int) -> None:
     self._nearest = [math.inf] * num_fragments  # the distance of any version
     self._misses = [0] * num_fragments  # the versions since the nearest one
+    self.overwritten: dict[int, tuple[jax.Array, ...]] = {}  # to be put back
 
   def __contains__(self, p: int) -> bool:
     """Whether fragment p keeps its values at its next version."""

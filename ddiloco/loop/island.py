@@ -329,17 +329,6 @@ class Island:
     self._step(leaves, tokens, None if is_undone else loss, opt_state)
     return params
 
-  @contextlib.contextmanager
-  def _telling_ranks(self) -> Iterator[None]:
-    """An error here ends the island, and the ranks that await the step."""
-    try:
-      yield
-    except RuntimeError as error:
-      if self._model is not None and self._model.group is not None:
-        ranks.announce_failure(self._model.group, error, "step")
-      self._abort(error, f"{type(error).__name__}: {error}")
-      raise
-
   def _step(self, params: Any, tokens: int, loss: Any, opt_state: Any) -> Any:
     role = self.start()._role
     if threading.get_ident() != self._thread_id:
@@ -385,9 +374,13 @@ class Island:
   def _hand_in(self, step: LoopStep) -> None:
     role = self._role
     with self._working(), role.lend(step.opt_state):
-      with self._telling_ranks():
+      try:
         for observer in self._observers:
           observer.before_step(step)
+      except RuntimeError as error:
+        if role.group is not None:  # The other ranks await the step.
+          ranks.announce_failure(role.group, error, "step")
+        raise
       role.step(step)
       step.leaves = role.leaves
       step.round, step.interval = role.round, role.interval_steps

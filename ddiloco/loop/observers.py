@@ -29,7 +29,7 @@ class LoopStep:
   marker: jax.Array | None = None  # It is ready when the step is.
   first_losses: list[float] | None = None  # once, when there are enough
   opt_state: object = None  # as the loop has passed it
-  holds_weights: bool = False  # `JumpCheck` fills it in.
+  holds_weights: bool | None = False  # from `JumpCheck`; None: undecided
   # The ranges to which the steps clip tensors; `BoundCheck` fills them in.
   bounds: dict[str, Range] = dataclasses.field(default_factory=dict)
   # These are known after the step.

@@ -138,13 +138,8 @@ class _Leaf(InPlaceLeaf):
     own = self.tensor.detach()
     known = self._copies.list_copies(self._path) if self._copies else []
     reached = {x.untyped_storage().data_ptr() for x in (own, *known)}
-    held = [
-      (
-        [x["params"] for x in optimizer.param_groups],
-        [*optimizer.state.values()],
-      )
-      for optimizer in _list_instances(torch.optim.Optimizer)
-    ]
+    optimizers = _list_instances(torch.optim.Optimizer)
+    held = [(x.param_groups, list(x.state.values())) for x in optimizers]
     return any(
       _contains(x.detach(), own)
       for x in jax.tree.leaves(held)
@@ -463,12 +458,10 @@ class TorchModel:
     if check is None:
       return False
     check.remove_hooks()
-    is_restored = (
-      is_replaced if check.is_restored is None else check.is_restored
-    )
-    for path, tensor in check.joined.items() if is_restored else ():
+    undoes = is_replaced if check.is_restored is None else check.is_restored
+    for path, tensor in check.joined.items() if undoes else ():
       self._leaves[path].assign(tensor.float().numpy())
-    return is_restored
+    return undoes
 
   def stop_watching(self) -> None:
     """See `Model`."""

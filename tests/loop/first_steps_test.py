@@ -11,6 +11,7 @@ import ddiloco
 from ddiloco.loop.first_steps import Hold, JumpCheck
 from ddiloco.loop.observers import LoopStep
 from tests.frameworks.common import SETTINGS
+from tests.loop.arrays_test import FORMS, Learner, add, assert_values, forms
 from tests.loop.together import train_alone, train_together
 
 START, PRETRAINED = np.random.default_rng(0).normal(size=(2, 32, 32))
@@ -30,17 +31,17 @@ def list_holds(convert, start, loaded, step=descend, is_behind=False):
     leaves = {"w": step(leaves["w"]), "other": leaves["other"] + 0.001}
     check.before_step(turn := LoopStep(leaves))
     check.after_step(turn)
-    holds.append(int(turn.holds_weights))
+    holds.append(turn.holds_weights)
   return holds
 
 
 @pytest.mark.parametrize("convert", [np.asarray, jnp.asarray])
 def test_only_a_jump_is_held(convert):
   assert list_holds(convert, START, PRETRAINED) == [1, 1, 1, 1]
-  assert list_holds(convert, START, 1.2 * START) == [0, 1, 1, 1]
-  assert list_holds(convert, 0 * START, PRETRAINED) == [0, 1, 1, 1]
+  assert list_holds(convert, START, 1.2 * START) == [None, 1, 1, 1]
+  assert list_holds(convert, 0 * START, PRETRAINED) == [None, 1, 1, 1]
   assert list_holds(convert, START, START, lambda w: w + 5) == [1, 0, 0, 0]
-  assert not any(list_holds(convert, START, START))
+  assert list_holds(convert, START, START) == [None, 0, 0, 0]
   assert not any(list_holds(convert, 0 * START, 0 * START))
   assert not any(list_holds(convert, START, np.nan * START))
   assert not any(list_holds(convert, START, PRETRAINED, is_behind=True))
@@ -56,6 +57,24 @@ def test_a_hold_ends_when_the_versions_stop_coming_closer(distances, versions):
     assert 1 in hold
     hold.note_version(1, [jnp.zeros(3)], [jnp.full(3, distance, "f4")])
   assert 1 not in hold and 0 in hold
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("holds", [False, True])
+def test_a_merge_before_the_verdict_is_undone_only_for_a_jump(form, holds):
+  learner = Learner(FORMS[form]())
+  learner.step(add(1))
+  stepped, turn = forms(learner.params), learner.compute.turn
+  turn.holds_weights = None
+  learner.merge(0.5)
+  learner.step(add(0))
+  turn.holds_weights = holds
+  learner.step(add(1))
+  assert_values(learner.params, 2 if holds else 1.5)
+  learner.merge(0.5)
+  assert_values(learner.params, 2 if holds else 1)
+  assert forms(learner.params) == stepped
 
 
 def make_script(seed, loaded=None, start=START):
@@ -81,12 +100,13 @@ def measure_error(w, right):
   [
     pytest.param([PRETRAINED] * 2, 0, START, id="both"),
     pytest.param([PRETRAINED] * 2, 5, START, id="one after the other"),
-    pytest.param([PRETRAINED] * 2, 0, 0 * START, id="over zeros"),
+    pytest.param([PRETRAINED] * 2, 5, 0 * START, id="over zeros"),
+    pytest.param([PRETRAINED] * 2, 5, 0.7 * PRETRAINED, id="small jump"),
     pytest.param([PRETRAINED, None], 0, START, id="only the first"),
     pytest.param([None, PRETRAINED], 5, START, id="only the second"),
   ],
 )
-@pytest.mark.ci_cases("one after the other", "only the first")
+@pytest.mark.ci_cases("over zeros", "only the first")
 def test_a_new_run_starts_from_loaded_weights(tmp_path, loads, lag, start):
   """The steps move them by 2 to 4%, and one pass through the codec by 10%."""
   scripts = [make_script(m, x, start) for m, x in enumerate(loads)]
@@ -94,6 +114,14 @@ def test_a_new_run_starts_from_loaded_weights(tmp_path, loads, lag, start):
   trees = train_together(tmp_path, scripts, 120, lag=lag, sync=sync)
   for w in *trees, ddiloco.load_params(tmp_path, like=START):
     assert measure_error(w, PRETRAINED) < 0.06
+
+
+@pytest.mark.live
+@pytest.mark.slow
+def test_a_short_run_ends_with_the_loaded_weights(tmp_path):
+  train_together(tmp_path, [make_script(m, PRETRAINED) for m in range(2)], 4)
+  final = ddiloco.load_params(tmp_path, like=START)
+  assert measure_error(final, PRETRAINED) < 0.01
 
 
 @pytest.mark.live

@@ -318,7 +318,7 @@ class StepTaken(Record, frozen=True):
 
   # The ranges to which its steps clip tensors, by their paths.
   bounds: dict[str, tuple[float | None, float | None]] = {}
-  holds_weights: bool = False  # whether they have jumped in its first step
+  holds_weights: bool | None = False  # whether they jumped in its first step
 
 
 class ResumeLoop(Record, frozen=True):
