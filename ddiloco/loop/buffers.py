@@ -31,11 +31,12 @@ from ddiloco.config import ConfigError
 from ddiloco.engine.arrays.placing import put
 from ddiloco.engine.arrays.programs import hash_on_devices, hash_on_host
 from ddiloco.live.log import logger
+from ddiloco.live.run.copies import read_either_copy
 from ddiloco.loop import initial
 from ddiloco.loop import leaves as leaves_lib
 from ddiloco.loop.leaves import Form, Leaf
 from ddiloco.protocol import keys, wire
-from ddiloco.store.interface import DamagedRun, Exchange
+from ddiloco.store.interface import Exchange
 
 _SKETCH_SIZE = 16
 _AXIS_MAX = 2**20  # of a tensor that gets a sketch, whose signs take memory
@@ -230,46 +231,6 @@ def list_unset_statistics(buffers: Buffers) -> list[str]:
   ]
   are_unset = all(np.isin(buffers[x].read(), (0, 1)).all() for x in paths)
   return paths if are_unset else []
-
-
-def read_either_copy[T](
-  exchange: Exchange,
-  names: tuple[str, str],
-  decode: Callable[[bytes], T],
-  what: str,
-  *,
-  repairs: bool = False,
-) -> T | None:
-  """Returns the first intact one of two objects; None if there is neither.
-
-  With `repairs`, it writes the other one again if that is lost or damaged.
-
-  Raises:
-    DamagedRun: `decode` has raised `ValueError` for all that there are.
-  """
-  items = {name: exchange.get(name) for name in names}
-  intact: dict[str, tuple[bytes, T]] = {}
-  damage = ""
-  for name, item in items.items():
-    try:
-      if item is not None:
-        intact[name] = item.value, decode(item.value)
-    except ValueError as error:
-      damage = damage or f"{name} is damaged: {error}"
-  if not intact:
-    if damage:
-      raise DamagedRun(
-        f"{damage}. It records {what}, and has no intact copy. Bring it back "
-        f"from a copy of the exchange. Or delete {' and '.join(names)} there, "
-        "and train again with the model that the run began with."
-      )
-    return None
-  data, record = next(iter(intact.values()))
-  for name, item in items.items():
-    if repairs and name not in intact:
-      put = exchange.put_if_absent if item is None else exchange.put
-      put(name, data, durable=True)
-  return record
 
 
 Summaries = Mapping[str, Summary]  # by path

@@ -7,6 +7,7 @@ A loop that leaves can then tell whether a peer's syncer will take over.
 import contextlib
 import math
 import time
+import uuid
 from collections.abc import Iterable
 
 from ddiloco.config import Config, LiveConfig
@@ -23,6 +24,7 @@ from ddiloco.store.interface import Exchange, ExchangeError
 _PREFIX = "loop/syncer."
 _INTERVAL_MAX_S = 60.0
 _LOOK_S = 0.5
+_PROBE_BYTES = 1 << 20  # that are written to tell whether the store is full
 _SLOW_ROUNDS = 4  # whose usual time is added to a deadline
 UNMERGED = "its last steps could not be merged"
 NO_QUORUM = "too few learners remain for a quorum"
@@ -178,7 +180,7 @@ class MergeDeadline:
 
   def __init__(self, setup: Setup, rules: Rules) -> None:
     self._rules, self._live = rules, setup.config.live
-    self._url = setup.exchange.url
+    self._exchange = setup.exchange
     self._monitor = Monitor(setup.exchange, setup.config)
     self._sign: tuple[int, ...] = ()
     self._since_s = self._looked_s = time.monotonic()
@@ -222,11 +224,23 @@ class MergeDeadline:
 
   def make_error(self, learner: int) -> RuntimeError:
     """Returns the error for a deadline that has passed."""
-    cause = "no syncer has committed a round. Start one, or pass syncer=True"
-    if self._monitor.view.away:
-      cause = f"the exchange {self._url} does not answer"
+    cause = self._find_cause()
     return RuntimeError(
       f"learner {learner}'s last steps are not merged, because for "
       f"{self._allowed_s:.0f} s (live.start_deadline_s) {cause}. The script "
       "still has its own weights: save them, or join a new run with them."
     )
+
+  def _find_cause(self) -> str:
+    url = self._exchange.url
+    if self._monitor.view.away:
+      return f"the exchange {url} does not answer"
+    prefix = f"check-{uuid.uuid4().hex}/"
+    try:
+      self._exchange.put(f"{prefix}room", bytes(_PROBE_BYTES), durable=True)
+      self._exchange.delete_prefix(prefix)
+    except ExchangeError as error:
+      return f"the exchange {url} has taken no writes: {error}"
+    if self._renewed_s > self._since_s:
+      return "the run's syncer has committed no round. Its log says why"
+    return "no syncer has committed a round. Start one, or pass syncer=True"

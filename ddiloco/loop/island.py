@@ -36,7 +36,6 @@ from ddiloco.loop.roles import FollowerRole, LeaderRole, Role
 from ddiloco.loop.timing import DispatchLimiter, PauseLog, metrics_of
 from ddiloco.protocol.learner_options import LEFT
 from ddiloco.protocol.rules import COMPLETED
-from ddiloco.store.sealing import SealedExchange
 
 _LOSS_S = 2.0  # for the links to tell which process has made a collective fail
 _LATE_STEPS_MAX = 10  # A trainer's hooks may report its last steps late.
@@ -111,7 +110,7 @@ def join(
     raise
   setup = Setup(run.config, run.workdir, exchange, threading.Event(), None)
   flags = run.syncer_flags if syncer else None
-  links = {"hosts": hosts, "reopen": run.open, "location": run, "model": model}
+  links = {"hosts": hosts, "location": run, "model": model}
   island = Island(setup, params, learner, flags, **buffers, **links)
   return island if model is None else island.start()
 
@@ -131,7 +130,6 @@ class Island:
     syncer: list[str] | None,
     *,
     hosts: Hosts | None = None,
-    reopen: Callable[[], SealedExchange] | None = None,
     location: place_lib.RunLocation | None = None,
     model: InPlaceModel | None = None,
     list_buffers: Callable[[], Buffers] | None = None,
@@ -145,8 +143,9 @@ class Island:
     elif setup is None:
       self._role = ranks.FollowingRank(params, learner, group)
     else:
+      assert location is not None
       kind = LeaderRole if group is None else ranks.LeadingRank
-      self._role = kind(setup, params, learner, syncer, hosts, reopen, location)
+      self._role = kind(setup, params, learner, syncer, hosts, location)
       self._role.group = group
     listed = model.list_buffers if model else dict
     self._role.list_buffers = list_buffers or listed
@@ -347,7 +346,7 @@ class Island:
       gradient_sizes.check_state(opt_state, leaves)
       self._has_checked_state = True
     # A notebook's cell that is interrupted here can be run again.
-    with self._working(harmless=(KeyboardInterrupt,)):
+    with self._working(harmless=(KeyboardInterrupt, SystemExit)):
       means = self._pace.step(role.leaves, leaves, metrics)
     if kept := self._undo_restore():
       leaves |= kept
@@ -524,9 +523,10 @@ class Island:
     return self.params
 
   def __exit__(self, kind: Any, error: Any, trace: Any) -> bool:
-    """Closes the island; after an exception, no last updates are sent."""
+    """Closes the island; after an error, no last updates are sent."""
     self._is_in_block = False
-    if kind is None:
+    is_success = isinstance(error, SystemExit) and error.code in (0, None)
+    if kind in (None, GeneratorExit) or is_success:
       self.close()
     elif not self._closed:
       cause = self._lost_process(error)
@@ -580,7 +580,10 @@ class Island:
   def _no_memory(self, error: BaseException) -> Exception | None:
     """What to do where a device has no memory left, if that is the error."""
     role = self._role
-    if "RESOURCE_EXHAUSTED" not in str(error) or not hasattr(role, "tree"):
+    # TensorStore has the same code for a full disk.
+    is_of_jax = isinstance(error, jax.errors.JaxRuntimeError)
+    is_exhausted = is_of_jax and "RESOURCE_EXHAUSTED" in str(error)
+    if not (is_exhausted and hasattr(role, "tree")):
       return None
     overwrites = not derived.is_kept(role.config)
     copies = 1 + (overwrites and role.config.codec.error_feedback)

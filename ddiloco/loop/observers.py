@@ -19,6 +19,16 @@ class Progress(NamedTuple):
   advice: str  # why much of its work is not merged, as its heartbeat says
 
 
+class Finding(NamedTuple):
+  """What the steps enforce in one tensor, as far as samples show."""
+
+  bounds: Range = None, None
+  mask_number: int = 0  # It changes when the mask is to be read; 0: no mask
+
+
+Findings = dict[str, Finding]  # by path
+
+
 @dataclasses.dataclass(slots=True)
 class LoopStep:
   """One call of `Island.step`."""
@@ -32,6 +42,7 @@ class LoopStep:
   holds_weights: bool | None = False  # from `JumpCheck`; None: undecided
   # The ranges to which the steps clip tensors; `BoundCheck` fills them in.
   bounds: dict[str, Range] = dataclasses.field(default_factory=dict)
+  findings: Findings = dataclasses.field(default_factory=dict)  # likewise
   # These are known after the step.
   round: int = 0
   interval: int = 0  # H, as of that round

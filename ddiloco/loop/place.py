@@ -204,9 +204,12 @@ class RunLocation:
   settings: Settings = dataclasses.field(default_factory=dict)  # as passed
   is_new: bool = False  # whether the run did not exist yet
 
-  def open(self) -> SealedExchange:
-    """Opens the exchange."""
-    options = workdir_lib.store_options(self.config.live)
+  def open(self, *, is_patient: bool = False) -> SealedExchange:
+    """Opens the exchange. A patient one retries for `live.start_deadline_s`."""
+    live = self.config.live
+    options = workdir_lib.store_options(live)
+    if is_patient:
+      options["deadline_s"] = max(live.store_deadline_s, live.start_deadline_s)
     return workdir_lib.open_exchange(self.url, self.key, **options)
 
   @property

@@ -38,8 +38,9 @@ from ddiloco.live.hosts.spreading import (
   send_shares,
 )
 from ddiloco.live.log import logger
+from ddiloco.live.run import final_model
 from ddiloco.live.run import workdir as workdir_lib
-from ddiloco.live.run.reader import Final, Objects
+from ddiloco.live.run.final_model import Objects
 from ddiloco.live.setup import Setup
 from ddiloco.loop import average as average_lib
 from ddiloco.loop import (
@@ -53,11 +54,12 @@ from ddiloco.loop import (
   trainer,
 )
 from ddiloco.loop import leaves as leaves_lib
-from ddiloco.loop.advice import BatchCheck, BoundCheck, LossCheck
+from ddiloco.loop.advice import BatchCheck, LossCheck
+from ddiloco.loop.bounds import BoundCheck
+from ddiloco.loop.constraints import ConstraintKeeper
 from ddiloco.loop.first_steps import JumpCheck
 from ddiloco.loop.hosts import Hosts, LoopFollower, expect
 from ddiloco.loop.keeper import BufferKeeper
-from ddiloco.loop.last_weights import Offer
 from ddiloco.loop.leaves import InPlaceLeaf, Leaves, ProcessGroup, Tree
 from ddiloco.loop.masters import MasterCheck
 from ddiloco.loop.observers import LoopStep, Observer
@@ -65,12 +67,13 @@ from ddiloco.loop.program import OwnCompute, Tensors
 from ddiloco.loop.running import LoopRunner
 from ddiloco.loop.timing import ShareLog
 from ddiloco.loop.trainer import Group, Ties
+from ddiloco.protocol import final as final_lib
 from ddiloco.protocol import numbering, wire
+from ddiloco.protocol.final import Final, Offer
 from ddiloco.protocol.learner_options import LEFT
 from ddiloco.protocol.messages import Commit, Genesis
 from ddiloco.protocol.rules import COMPLETED
 from ddiloco.store.interface import ExchangeError
-from ddiloco.store.sealing import SealedExchange
 
 _RETRY_S = 60.0  # after a write of the tied weights has failed
 
@@ -183,8 +186,9 @@ class Role(abc.ABC):
     return {path: np.asarray(x).tobytes() for path, x in digests.items()}
 
   def read_buffers(self, paths: Sequence[str]) -> dict[str, np.ndarray]:
-    """See `keeper.Source`."""
-    own = self.find_buffers()
+    """See `keeper.Source`. The paths may also be those of merged leaves."""
+    own = buffers.list_leaves(self.leaves, self.tree.shapes)
+    own |= self.find_buffers()
     return {path: own[path].read() for path in paths}
 
   def _write_buffers(self, arrays: dict[str, np.ndarray]) -> None:
@@ -311,6 +315,7 @@ class LeaderRole(Role):
 
   _keeper: BufferKeeper
   _masters: MasterCheck
+  _constraints: ConstraintKeeper
 
   def __init__(
     self,
@@ -319,17 +324,16 @@ class LeaderRole(Role):
     learner: int | None,
     syncer: list[str] | None,
     hosts: Hosts | None,
-    reopen: Callable[[], SealedExchange] | None,
-    found: place.RunLocation | None = None,
+    found: place.RunLocation,
   ) -> None:
-    """Takes the flags of a syncer to keep, and how to open the run again."""
+    """Takes the flags of a syncer to keep, and where the run was found."""
     super().__init__(params, learner, hosts)
-    self._setup, self._syncer_flags, self._reopen = setup, syncer, reopen
+    self._setup, self._syncer_flags = setup, syncer
     self.config, self._cache = setup.config, setup.workdir / "cache"
     self._runner = LoopRunner(
       setup, hosts.raise_failure if hosts else lambda: None
     )
-    self._found = found
+    self._found, self._first_exchange = found, setup.exchange
     self._recorded: list[Group] = []
     self._retries_ties_s = 0.0
     self._held_tokens = 0  # of the steps that the keeper has held back
@@ -367,15 +371,15 @@ class LeaderRole(Role):
     if self.hosts is not None:
       compute = LedCompute(self._compute, self.learner, self.hosts)
     setup.compute = cast(JaxCompute, compute)
-    is_new = self._found is not None and self._found.is_new
-    may_resume = not is_new and last_weights.exist(setup.exchange)
+    is_new = self._found.is_new
+    may_resume = not is_new and last_weights.may_differ(setup.exchange)
     is_in_place = self.tree.is_in_place(self.leaves)
     brought = self._take_fingerprint() if may_resume and is_in_place else []
     self._runner.begin(self.learner, claimed, is_new)
     self._recorded = self._read_ties(repairs=True)
     first, _ = workdir_lib.read_start(setup.exchange)
     self.run = f"run {first.run_id[:8]} in {setup.exchange.url}"
-    where = setup.exchange, self.config, self._runner.state
+    where = setup, self._runner.state
     model = last_weights.read_for_start(*where) if may_resume else None
     self._send(messages.Joined(self.run, self._recorded, model is not None))
     take_final = functools.partial(self._take, *model) if model else None
@@ -384,6 +388,8 @@ class LeaderRole(Role):
       replaced = brought != self._take_fingerprint()
     self.replaced = any([replaced, *self._replies()])
     self._restore_buffers(self.learner)
+    start = self.learner, self._runner.state.incarnation
+    self._constraints = ConstraintKeeper(start, self.read_buffers)
     self._end_turn()
     self._joined_round = self.round
 
@@ -438,7 +444,7 @@ class LeaderRole(Role):
       JumpCheck(self.leaves, watched, lambda: self._runner.state.round >= late),
       BatchCheck(exchange, learner),
       LossCheck(learner),
-      BoundCheck(learner, shapes),
+      BoundCheck(learner, {name: self.leaves[name] for name in shapes}),
       self._masters,
       host_memory.HeapTrimmer(4 * sum(map(math.prod, shapes.values()))),
       ShareLog(),
@@ -448,13 +454,12 @@ class LeaderRole(Role):
   def _reach_run(self) -> None:
     """Starts the syncer, and takes the run's settings once it exists."""
     setup, found, flags = self._setup, self._found, self._syncer_flags
-    is_new = found is not None and found.is_new
-    if found is not None and not is_new:  # before a standby finds the run over
+    if not found.is_new:  # before a standby finds the run over
       place.request_changes(setup.exchange, setup.config, found.settings)
     if flags is not None:
       self._runner.keep_syncer(flags)
     self._runner.await_run()
-    if found is None or not is_new:
+    if not found.is_new:
       return
     proposed, stored = setup.config, workdir_lib.launched_config(setup.exchange)
     setup.config = place.continue_config(
@@ -547,6 +552,7 @@ class LeaderRole(Role):
   def step(self, step: LoopStep) -> None:
     """See `Role`."""
     self.leaves, tokens = step.leaves, step.tokens + self._held_tokens
+    self._constraints.note_step(self._setup.exchange, step.findings)
     if self._keeper.count_step(self._setup.exchange, self.round):
       self._held_tokens = 0
       self._send(taken := messages.StepTaken(step.bounds, step.holds_weights))
@@ -581,24 +587,29 @@ class LeaderRole(Role):
     exchange, runner = self._setup.exchange, self._runner
     self._keeper.check_leaving()
     arrays = self._keeper.collect_last() if reason == LEFT else None
-    offer = runner.make_offer() if reason == LEFT else None
+    step = runner.last_step if reason == LEFT else None
+    offer = final_lib.announce(step) if step else None
     own: Objects = {}
     with last_weights.announce(exchange, self.config, offer):
       self._end_learner(reason, keeps_weights)
+      # No later step would repeat the following requests.
+      patient = self._setup.exchange = self._found.open(is_patient=True)
       self._compare_ties()
       self._record_ties()
+      self._constraints.finish(patient)
       self._keeper.finish()
       if arrays is not None and self.over in (LEFT, COMPLETED):
-        self._keeper.store(exchange, self.round, arrays)
-      if offer is not None:
+        self._keeper.store(patient, self.round, arrays)
+      if step is not None:
+        offer = final_lib.describe(step, runner.state)
         offer = self._store_last_weights(offer, own)
     if offer is not None:
-      last_weights.complete(exchange, offer, runner.state.seen)
+      final_model.write_offer(patient, offer)
     runner.await_merges()
-    commit, final = runner.conclude()
+    outcome = runner.conclude()
     self._let_go()
     self._send(messages.LetGo())
-    self._end_with(commit, final, offer, own, keeps_weights)
+    self._end_with(outcome, offer, own, keeps_weights)
     self._part()
     self._write_report()
     self._close_exchange()
@@ -638,14 +649,14 @@ class LeaderRole(Role):
       return b"".join(streams.chunks(sources, fetch))
 
     exchange = self._setup.exchange
-    return last_weights.store(exchange, self.config, offer, read, own)
+    return final_model.store_weights(exchange, self.config, offer, read, own)
 
   def abort(self, reason: str) -> None:
     """See `Role`."""
     self._runner.abort(reason, patient=self.hosts is None)
     self.over = self._runner.over or reason
     self._let_go()
-    if self._found is not None and self._found.is_new and self._found.settings:
+    if self._found.is_new and self._found.settings:
       place.withdraw_settings(self._setup.exchange)
     self._close_exchange()
 
@@ -661,24 +672,24 @@ class LeaderRole(Role):
 
   def _close_exchange(self) -> None:
     self._is_open = False
+    self._first_exchange.close()
     self._setup.exchange.close()
 
   def _end_with(
     self,
-    commit: Commit,
-    final: Final | None,
+    outcome: last_weights.Outcome,
     held: Offer | None,
     own: Objects,
     keeps_weights: bool,
   ) -> None:
     """Gives the loop its model, unless it has that from an earlier call."""
-    is_same = final is not None and final == self._final
+    is_same = outcome.final is not None and outcome.final == self._final
     if keeps_weights or (
       is_same and self._fingerprint == self._take_fingerprint()
     ):
-      self._take(commit, None)
+      self._take(outcome.commit, None)
       return
-    commit, final, data = self._runner.read_model(commit, final, held, own)
+    commit, final, data = self._runner.read_model(outcome, held, own)
     own.clear()
     self._take(commit, data)
     self._final = final
@@ -706,9 +717,8 @@ class LeaderRole(Role):
     if self._is_open:
       yield
       return
-    if self._reopen is None:
-      raise RuntimeError("this island was not made by ddiloco.join.")
-    with self._meeting(), contextlib.closing(self._reopen()) as exchange:
+    exchange = self._found.open(is_patient=True)
+    with contextlib.closing(exchange), self._meeting():
       self._setup.exchange = exchange
       yield
 
@@ -722,7 +732,7 @@ class LeaderRole(Role):
         with contextlib.closing(runner):
           runner.await_end(timeout_s, self._syncer_flags)
       with runner.narrator.report("leaving", "reading the run's model"):
-        self._end_with(*runner.conclude(), None, {}, keeps_weights)
+        self._end_with(runner.conclude(), None, {}, keeps_weights)
         self._write_report()
 
   def copy_changed_buffers(self) -> dict[str, np.ndarray]:

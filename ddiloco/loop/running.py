@@ -26,17 +26,18 @@ from ddiloco.live import memory
 from ddiloco.live.children import OwnSyncer
 from ddiloco.live.driver import Driver
 from ddiloco.live.log import logger
-from ddiloco.live.run import free_number
+from ddiloco.live.run import final_model, free_number
 from ddiloco.live.run import workdir as workdir_lib
 from ddiloco.live.run.monitor import Monitor, View
-from ddiloco.live.run.reader import Final, Objects, Replaced
 from ddiloco.live.setup import Setup
 from ddiloco.loop import ending, last_weights
 from ddiloco.loop.background import run_beside
 from ddiloco.loop.observers import Progress
 from ddiloco.loop.place import WRITING, announce
 from ddiloco.protocol import blockages, timing
+from ddiloco.protocol import final as final_lib
 from ddiloco.protocol import learner as machine
+from ddiloco.protocol.final import Final, LastStep, Offer
 from ddiloco.protocol.learner_options import LEFT, LoopLeft
 from ddiloco.protocol.learner_types import LearnerState
 from ddiloco.protocol.messages import Commit, Lease, Member
@@ -101,7 +102,7 @@ class LoopRunner:
     self._turns: queue.SimpleQueue[Work | _Outcome] = queue.SimpleQueue()
     self._step: Work | None = None  # tells the machine of the loop's step
     self._last_state: LearnerState | None = None
-    self._last_step: tuple[LearnerState, int] | None = None  # and its tokens
+    self._last_step: LastStep | None = None
     self.narrator = Narrator(announce)
     self.over = ""
 
@@ -241,7 +242,7 @@ class LoopRunner:
     """Tells of the loop's step; returns when it is the loop's turn again."""
     assert self._driver is not None and self._step is not None
     self._check_all()
-    self._last_step = self._state, tokens
+    self._last_step = LastStep(self._state, tokens)
     self._driver.run_here(self._step)
     self._await_turn()
 
@@ -297,11 +298,10 @@ class LoopRunner:
 
   # --- Leaving --------------------------------------------------------------
 
-  def make_offer(self) -> last_weights.Offer | None:
-    """Describes the last step's weights, if the run ends with their mean."""
-    if self._last_step is None or self._setup.config.program != OWN_LOOP:
-      return None
-    return last_weights.describe(*self._last_step)
+  @property
+  def last_step(self) -> LastStep | None:
+    """The loop's last step, if the run ends with the mean of such weights."""
+    return self._last_step if self._setup.config.program == OWN_LOOP else None
 
   @property
   def state(self) -> LearnerState:
@@ -415,7 +415,7 @@ class LoopRunner:
   def _has_ended(self, view: View) -> bool:
     return ending.has_ended(self._setup.config, view)
 
-  def conclude(self) -> tuple[Commit, Final | None]:
+  def conclude(self) -> last_weights.Outcome:
     """Returns the newest commit, and its final model if it has one."""
     self.narrator.phase = "waiting for the last weights of its peers"
     setup, own = self._setup, (self.state.learner, self.state.incarnation)
@@ -423,16 +423,14 @@ class LoopRunner:
 
   def read_model(
     self,
-    commit: Commit,
-    final: Final | None,
-    held: last_weights.Offer | None,
-    own: Objects,
+    outcome: last_weights.Outcome,
+    held: Offer | None,
+    own: final_model.Objects,
   ) -> tuple[Commit, Final | None, list[bytes] | None]:
     """Returns a commit, and the model that the loop is to end with.
 
     Args:
-      commit: the newest one.
-      final: its final model.
+      outcome: of `conclude`.
       held: describes the last step's weights, if the loop still has those.
       own: the objects in which it has stored them.
 
@@ -441,22 +439,20 @@ class LoopRunner:
       unless the loop keeps its last weights.
     """
     self.narrator.phase = "downloading the run's model"
-    exchange = self._setup.exchange
-    may_keep = held is not None and last_weights.is_usable(held, commit)
-    with contextlib.suppress(Replaced):
-      if final is not None:
-        is_own = held and [start for start, _ in final.terms] == [held.start]
-        if final.has_peers and may_keep and not is_own:
-          return commit, None, None
-        where = exchange, commit, final, self.state.learner, own
-        data = None if is_own else last_weights.read(*where)
-        last_weights.clean_up(exchange, final)
-        return commit, final, data
-    if may_keep:
+    exchange, (commit, final, has_peers) = self._setup.exchange, outcome
+    terms = [start for start, _ in final.terms] if final else []
+    is_own = held is not None and terms == [held.start]
+    may_keep = held is not None and final_lib.is_sound(held, commit)
+    if has_peers and may_keep and not is_own:
       return commit, None, None
-    fragments: dict[int, bytes] = {}
-    commit = self._setup.read_model(fragments)
-    return commit, None, [fragments.pop(p) for p in range(len(fragments))]
+    with contextlib.suppress(final_model.Replaced):
+      if final is not None:
+        where = exchange, commit, final, self.state.learner, own
+        data = None if is_own else final_model.read(*where)
+        final_model.clean_up(exchange, final)
+        return commit, final, data
+    commit, data = last_weights.read_newest(self._setup)
+    return commit, None, data
 
   def await_end(self, timeout_s: float | None, flags: list[str] | None) -> None:
     """Waits until no learner trains, and what they have sent is merged.

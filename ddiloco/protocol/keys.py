@@ -73,7 +73,9 @@ These are all keys, each with its writer:
   fragments are packed in `.<p>`, until their mean or training replaces them.
 - `loop/final/<t>.<n>` (a learner of `ddiloco.join`): Whose last weights make up
   the run's model while t is its newest commit. The fragments of their mean are
-  in `.<p>`, unless there is only one.
+  in `.<p>`, unless there is only one. `.copy` is a second copy of the record.
+- `loop/constraints.<m>`, `loop/constraints.<m>-copy` (a learner of
+  `ddiloco.join`): The ranges and masks that its steps keep.
 - `loop/syncer.<m>.<life>` (a learner of `ddiloco.join`): An empty object, which
   says that this start of the learner keeps a syncer.
 - `loop/losses.<m>` (a learner of `ddiloco.join`): The losses of the first steps
@@ -104,8 +106,8 @@ These objects are overwritten. All others are written once.
 
 - heartbeat: every `live.heartbeat_s` (2 s).
 - data order: by compare-and-swap, at each claim; its copy every 30 s.
-- `loop/…`: when the tied paths change, at each `island.average`, and, for the
-  losses, once in each start of a learner.
+- `loop/…`: when the tied paths or the constraints change, at each
+  `island.average`, and, for the losses, once in each start of a learner.
 - lease: every 1.5 s (half of `live.lease_s`); a longer lease is renewed at
   least every 3 s.
 - commit: once, when it is 2 H global steps old: the five bytes `swept` replace
@@ -141,6 +143,7 @@ BUFFERS = "loop/buffers."  # the other tensors that its steps change
 TRAINED = "loop/trained."  # their paths
 LAST_WEIGHTS = "loop/last/"  # of the loops that have left
 FINALS = "loop/final/"  # the means of those weights
+CONSTRAINTS = "loop/constraints."  # the ranges and masks that steps keep
 LOOP_SETTINGS = "loop/settings"  # of the scripts that are creating the run
 _MANIFEST = "complete"
 _COMMIT = re.compile(r"commit/([0-9]{9})")

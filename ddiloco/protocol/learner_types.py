@@ -19,6 +19,15 @@ from ddiloco.protocol.rules import Rules, Stop, StopRequested, Tick
 from ddiloco.protocol.wire import Frozen
 
 
+class MergedUpdate(Frozen, array_like=True):
+  """One fragment of an own update that a commit has merged."""
+
+  version: int  # that it went into
+  steps: int
+  tokens: int
+  last_step: int  # the newest own step that it had
+
+
 class FragmentView(Frozen):
   """One fragment as this learner has it."""
 
@@ -38,6 +47,7 @@ class FragmentView(Frozen):
   discarded: bool = False  # The next version drops them; see `unmerged`.
   lead: int = 0  # of the `Pace` when the anchor was applied
   merged_share: float = 0.0  # see `CommitSeen.shares`
+  last_merge: MergedUpdate | None = None  # with steps; see `final`
 
 
 class OpenAnswer(Frozen):

@@ -13,7 +13,11 @@ from ddiloco.config import OWN_LOOP, Config
 from ddiloco.config.types import SECOND_NS
 from ddiloco.protocol import numbering, throttle
 from ddiloco.protocol import pace as pace_lib
-from ddiloco.protocol.learner_types import CommitSeen, LearnerState
+from ddiloco.protocol.learner_types import (
+  CommitSeen,
+  LearnerState,
+  MergedUpdate,
+)
 from ddiloco.protocol.messages import Commit, Member, Throttle
 from ddiloco.protocol.pace import Pace
 from ddiloco.protocol.rules import PERMILLE, Rules, Turn, average_wait
@@ -55,7 +59,14 @@ def note_commit(
     state = state.change(
       [item.fragment], merged_steps=item.steps, merged_tokens=tokens
     )
-    if item.anchor != state.fragments[item.fragment].anchor:
+    view = state.fragments[item.fragment]
+    if item.steps:
+      schedule = turn.rules.schedule
+      version = schedule.version_before(item.fragment, event.round + 1)
+      last_step = state.step - (view.steps - item.steps)
+      merge = MergedUpdate(version, item.steps, item.tokens, last_step)
+      state = state.change([item.fragment], last_merge=merge)
+    if item.anchor != view.anchor:
       # With `sync.anchor=any`, a version may have overwritten those steps.
       state = state.change([item.fragment], discarded=True)
   for item, share in zip(event.merged, event.shares, strict=False):

@@ -17,10 +17,13 @@ import tempfile
 import typing
 
 from ddiloco.config.types import WIRE_FORMAT
-from ddiloco.live.run import reader as final  # noqa: F401 - It defines a record.
 from ddiloco.live.run import restore
-from ddiloco.loop import last_weights  # noqa: F401 - It defines a record.
-from ddiloco.protocol import tape, totals, wire
+from ddiloco.protocol import (
+  final,  # noqa: F401 - It defines records.
+  tape,
+  totals,
+  wire,
+)
 from tests.formats import runs
 
 # These make the run use all that can be stored: deferred state and parts.

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 import ddiloco
-from ddiloco.loop import advice
-from ddiloco.loop.advice import BoundCheck
+from ddiloco.loop import bounds as bounds_lib
+from ddiloco.loop.bounds import BoundCheck
 from ddiloco.loop.observers import LoopStep
 from experiments.studies._own_script import scripts
 from experiments.studies._workloads import program
@@ -18,21 +18,20 @@ from tests.launch.commands import launch
 from tests.loop.arrays_test import FORMS, VALUES, Learner, add, forms
 
 
-def walk(step, start, convert=np.asarray, steps=200):
+def walk(step, start, convert=np.asarray, steps=200, noise=0.02, masks=False):
   """Merges add noise once in four steps; returns the bounds at each step."""
   rng = np.random.default_rng(0)
-  check, w = BoundCheck(3, ["idle", "w"]), start
-  found = []
-  idle = convert(np.zeros(0, "f4"))
+  found, w, idle = [], start, convert(np.zeros(0, "f4"))
+  check = BoundCheck(3, {"idle": idle, "w": convert(w)})
   for t in range(steps):
     w = step(w + rng.normal(0, 0.01, w.shape)).astype(start.dtype)
     check.before_step(LoopStep(leaves := {"idle": idle, "w": convert(w)}))
     if t % 4 == 0:
-      w = (w + rng.normal(0, 0.02, w.shape)).astype(start.dtype)
+      w = (w + rng.normal(0, noise, w.shape)).astype(start.dtype)
       idle = convert(np.zeros(0, "f4"))
       leaves = {"idle": idle, "w": convert(w)}
     check.after_step(LoopStep(leaves))
-    found.append(check.bounds)
+    found.append(check.findings if masks else check.bounds)
   return found
 
 
@@ -48,6 +47,31 @@ def walk(step, start, convert=np.asarray, steps=200):
 )
 def test_the_bounds_are_found(convert, shape, dtype, step, bounds):
   assert walk(step, np.zeros(shape, dtype), convert)[-1] == {"w": bounds}
+
+
+def test_a_lone_learner_finds_its_bounds_although_no_merge_crosses_them():
+  found = walk(
+    lambda w: w.clip(-0.0625, 0.125), np.zeros((90, 70), "f4"), noise=0
+  )
+  assert found[-1] == {"w": (-0.0625, 0.125)}
+
+
+MASK = np.random.default_rng(1).random((20, 20)) < 0.5
+
+
+@pytest.mark.parametrize("noise", [0, 0.02], ids=["alone", "with peers"])
+def test_a_mask_is_found_and_dropped_when_its_zeros_move(noise):
+  steps = iter([lambda w: w * MASK] * 100 + [lambda w: w] * 100)
+  start = np.ones((20, 20), "f4")
+  found = walk(lambda w: next(steps)(w), start, noise=noise, masks=True)
+  assert all(x["w"].mask_number for x in found[20:100])
+  assert not any(found[110:])
+
+
+def test_zeros_that_no_step_has_forced_are_no_mask():
+  """Such as the unused rows of an embedding, which training may yet reach."""
+  start = MASK.astype("f4")
+  assert not any(walk(lambda w: w * MASK, start, noise=0, masks=True))
 
 
 @pytest.mark.parametrize("later", [lambda w: w, lambda w: 1 + 0.1 * w])
@@ -89,13 +113,13 @@ def test_a_merge_is_clipped_unless_the_step_has_crossed_the_bound(form):
   ],
 )
 def test_other_steps_get_no_bound(dtype, shape, step):
-  assert not any(walk(step, np.ones(shape, dtype), steps=400))
+  assert not any(walk(step, np.ones(shape, dtype), steps=400, masks=True))
 
 
 def test_it_samples_less_and_less(monkeypatch):
-  sampled, sample = [], advice.sample
+  sampled, sample = [], bounds_lib.sample
   monkeypatch.setattr(
-    advice, "sample", lambda *x: sampled.append(1) or sample(*x)
+    bounds_lib, "sample", lambda *x: sampled.append(1) or sample(*x)
   )
   walk(lambda w: w, np.ones(8, "f4"), steps=1600)
   assert 200 <= len(sampled) < 250
@@ -127,7 +151,7 @@ def test_no_drawn_script_gets_a_bound(seed):
       )
       states = [x._replace(params=anchor) for x in states]
     check.after_step(LoopStep(states[0].params))
-    assert not check.bounds
+    assert not check.findings
 
 
 @pytest.mark.live

@@ -1,6 +1,7 @@
 """What a loop downloads after its last step, in bytes a parameter."""
 
 import contextlib
+import re
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -48,7 +49,7 @@ def download_fixture(monkeypatch):
 
   def count(exchange, key):
     item = get(exchange, key)
-    if item and key.startswith(WEIGHTS) and key.count(".") == 2:
+    if item and key.startswith(WEIGHTS) and re.search(r"(\.\d+){2}$", key):
       sizes.setdefault(threading.get_ident(), []).append(len(item.value))
     return item
 

@@ -20,7 +20,7 @@ import traceback
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from ddiloco.checks.swarm import defects, goals, steering
+from ddiloco.checks.swarm import defects, goals, leaving, steering
 from ddiloco.checks.swarm.defects import Defect, Referee
 from ddiloco.checks.swarm.draws import Plan, draw
 from ddiloco.checks.swarm.features import Features, choose
@@ -114,6 +114,7 @@ class _Run:
     self.world.audit.on_commit = self._on_commit
     self._effects = collections.Counter()
     self._rng = stream(seed, "swarm")
+    self._steps = leaving.StepLog()
     self._healed = False
     self._has_doubted = False  # A syncer has held an update as an outlier.
     self._present: list[str] = []  # the learners that are to run once healed
@@ -285,12 +286,12 @@ class _Run:
     self._expect_recovery()
 
   def _leave(self) -> None:
-    """Ends some learners as loops end; all their steps must be merged."""
-    trial = defects.LeavingTrial(
-      self.world, self.compute, self._present, self._rng
+    """Ends some learners as loops end; see `leaving`."""
+    trial = leaving.LeavingTrial(
+      self.world, self.compute, self._present, self._rng, self._steps
     )
     self._expect(trial.make_goals(), _MERGE_EVENTS)
-    self._effects["leaving"] += trial.finish()
+    self._effects += trial.finish()
 
   def _end_rivals(self) -> None:
     """Waits until the run's own syncers are at work, and hold their leases."""
@@ -353,6 +354,8 @@ class _Run:
     if world.events == self.until - 1:
       raise _Reached
     goals.check_bounds(world, process)
+    if self.plan.features.leaving:
+      self._steps.note(process, event)
     if type(event) is AnswerChecked and process.actor is not None:
       rounds = process.actor.state.rounds
       self._has_doubted |= any(map(limits.list_held, rounds))

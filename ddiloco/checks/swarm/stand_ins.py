@@ -166,6 +166,7 @@ _LOSS, _WRONG_LOSS = 2.0, 60.0
 _STEPS_EXPONENT = 0.6
 _NOISE = 0.15  # of norms, to either side
 _LOSS_NOISE = 0.04  # No two losses differ by the guard's margin.
+_SPIKE = 1e5  # The default guard refuses such an update.
 _NORM_MAX = 2**52  # A fault script may multiply it by another 1,000.
 _CORRUPT_STATE = STATE.upper()
 
@@ -259,6 +260,11 @@ class SwarmCompute(NullCompute):
     """Undoes the step that a learner has begun; a loop would not take it."""
     self._newest[learner].take_back_step()
 
+  def spoil_last_step(self, learner: int) -> None:
+    """Makes all further updates of a learner's newest process far too large."""
+    self._newest[learner].spike = _SPIKE
+    self.unsound.add(learner)
+
   def spoil_fragment(self, learner: int, fault: FragmentFault) -> None:
     """Gives a fault to a learner's newest process."""
     if learner in self._newest:
@@ -314,6 +320,7 @@ class _LearnerArrays(NullLearnerArrays):
     self._compute, self._learner = compute, learner
     self.corrupt = state.corrupt
     self.fault: FragmentFault | None = None
+    self.spike = 1.0  # the factor of its updates
     self._spoilt: dict[Contribution, Spoilt] = {}
     self._taken = _Work()  # in this process
     self._before_step = self._taken
@@ -408,7 +415,7 @@ class _LearnerArrays(NullLearnerArrays):
     work = self._taken.without(self._done[item.fragment])
     rate = work.rates / work.steps if work.steps else compute.rate
     norm = NORM * item.steps**_STEPS_EXPONENT * self._draw_noise()
-    norm *= rate / (compute.config.inner.learning_rate or 1.0)
+    norm *= self.spike * rate / (compute.config.inner.learning_rate or 1.0)
     share = work.wrong_steps and work.wrong_steps / work.steps
     size: int = min(round(norm * (1 + (compute.factor - 1) * share)), _NORM_MAX)
     if share:  # The noise makes the bytes unique.

@@ -26,7 +26,7 @@ EFFECTS = {
   ("lost_object",): {"lost_object"},
   ("one_fragment",): {"one_fragment"},
   ("stuck",): {"stuck_syncer", "stuck_process"},
-  ("leaving",): {"leaving"},
+  ("leaving",): {"leaving", "final_mean", "final_commit"},
   ("restore",): {"restore"},
   ("warmup",): {"warmup"},
 }

@@ -26,6 +26,7 @@ from ddiloco.engine.watchdog import Watchdog
 from ddiloco.protocol import (
   backlog,
   data_order,
+  final,
   keys,
   learner,
   quorum,
@@ -346,6 +347,22 @@ def the_lease_is_never_read(real, *given):
 @instead_of(backlog, "has_all_merged")
 def a_loop_leaves_once_its_updates_are_sent(real, state):
   return real(state) or any(x.final for x in state.answers)
+
+
+@instead_of(final, "_lacks_merged_steps")
+def a_killed_loop_loses_its_merged_steps(real, accepted, commit):
+  return False
+
+
+@instead_of(final, "_share")
+def only_the_newest_weights_count(real, fragments):
+  anchor = max(x.anchor for x in fragments)
+  return [x.weight * (x.anchor == anchor) for x in fragments]
+
+
+@instead_of(final, "_is_accepted")
+def refused_weights_are_final(real, offer, commit):
+  return True
 
 
 @instead_of(data_order, "_deal")

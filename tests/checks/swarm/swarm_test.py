@@ -7,7 +7,7 @@ import types
 
 import pytest
 
-from ddiloco.checks.swarm import defects, running
+from ddiloco.checks.swarm import leaving, running
 from ddiloco.checks.swarm.draws import draw
 from ddiloco.config import from_dict
 from ddiloco.config.faults import KINDS
@@ -58,7 +58,7 @@ def test_a_loop_may_leave_with_steps_that_are_already_stale(monkeypatch):
   assert running.run_seed(349699682).violation is None
   # The same run, judged as if no steps could be dropped.
   strict = types.SimpleNamespace(must_drop=lambda *_: False)
-  monkeypatch.setattr(defects, "backlog", strict)
+  monkeypatch.setattr(leaving, "backlog", strict)
   assert "0 of its last 27 merged" in running.run_seed(349699682).violation
 
 
