@@ -26,6 +26,8 @@ Besides the first five checks of docs/chaos.md, a seed requires the following.
 - A standby or a restart replaces a stuck process, and every process exits when
   the run ends.
 - No sample is dealt twice, unless it was borrowed or taken back from a learner.
+- Every step of a loop that leaves is merged once, and the final model has all
+  merged steps and no refused ones; see `leaving`.
 - A rule for closing rounds keeps its state across restarts and take-overs, so
   it counts each round exactly once.
 
