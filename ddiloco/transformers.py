@@ -7,7 +7,7 @@ this module measures them itself.
 import functools
 import math
 import pathlib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import torch
@@ -22,12 +22,15 @@ from ddiloco.loop.island import Island
 from ddiloco.protocol.rules import COMPLETED
 
 _GET_BATCHES = "get_batch_samples"
+type Count = torch.Tensor | int  # A tensor is read only after the step.
 
 
 class StepMeter:
-  """Adds up the tokens of forward passes, and the losses of `training_step`.
+  """Adds up the tokens and the losses of `training_step`.
 
-  The model's own loss need not be the one that the trainer minimizes.
+  A trainer need not call the whole model, and need not minimize its loss. So
+  the model's forward passes count only for a batch without tokens, such as the
+  prompts of a trainer that generates its own text.
   """
 
   def __init__(
@@ -35,7 +38,8 @@ class StepMeter:
   ) -> None:
     """Starts to measure; call it from an event of the trainer."""
     self._args = args
-    self._tokens: list[torch.Tensor | int] = []
+    self._tokens: list[Count] = []
+    self._passes: list[Count] = []  # the tokens of each
     self._losses: list[torch.Tensor] = []
     self._has_warned, self._is_open = False, True
     self._withheld: dict[str, object] | None = None  # the trainer's own
@@ -67,7 +71,12 @@ class StepMeter:
         vars(self._trainer)["training_step"] = self._step
 
   def _run(self, *args: Any, **kwargs: Any) -> object:
+    batch = args[1] if len(args) > 1 else kwargs.get("inputs")
+    tokens, examples = _count_tokens(batch), _count_examples(batch)
     loss = self._step(*args, **kwargs)  # This is its share of the step's loss.
+    passes, self._passes = self._passes, []
+    if self._is_open:
+      self._tokens += tokens or passes or [examples]
     if self._is_open and isinstance(loss, torch.Tensor):
       self._losses.append(loss.detach().float().mean() / self._args.world_size)
     return loss
@@ -80,7 +89,8 @@ class StepMeter:
     outputs: object,
   ) -> None:
     if model.training and torch.is_grad_enabled():
-      self._tokens.append(_count_tokens(positional, inputs))
+      batch = positional, inputs
+      self._passes += _count_tokens(batch) or [_count_examples(batch)]
 
   def take_step(self) -> tuple[int, dict[str, float]]:
     """Returns the tokens and any loss of all processes since the last call."""
@@ -92,8 +102,9 @@ class StepMeter:
         "report has none, and the guard cannot tell if this learner diverges. "
         "To report it, use ddiloco.join and pass the loss to island.step."
       )
-    sums = [math.fsum(map(float, x)) for x in (self._tokens, self._losses)]
-    self._tokens, self._losses = [], []
+    tokens = self._tokens or self._passes
+    sums = [math.fsum(map(float, x)) for x in (tokens, self._losses)]
+    self._tokens, self._passes, self._losses = [], [], []
     if self._args.world_size > 1:
       totals = torch.tensor(sums, device=self._args.device)
       torch.distributed.all_reduce(totals)
@@ -101,17 +112,39 @@ class StepMeter:
     return max(round(sums[0]), 1), {"loss": sums[1]} if has_loss else {}
 
 
-def _count_tokens(
-  positional: tuple[Any, ...], inputs: Mapping[str, Any]
-) -> torch.Tensor | int:
-  """Returns a batch's tokens without padding, or else its examples."""
-  mask = inputs.get("attention_mask")
-  if isinstance(mask, torch.Tensor) and mask.ndim == 2:
-    return mask.count_nonzero()
-  if inputs.get("input_ids") is not None:
-    return int(inputs["input_ids"].numel())
-  values = *positional, *inputs.values()
-  return next((len(x) for x in values if getattr(x, "ndim", 0)), 1)
+def _count_tokens(batch: object) -> list[Count]:
+  """Returns the tokens of a batch's texts without padding, if it has any.
+
+  A batch of pairs has names such as `chosen_input_ids` instead of plain ones.
+  """
+  named = list(_list_tensors(batch))
+  for matches in str.__eq__, str.endswith:
+    masks = [x for k, x in named if matches(k, "attention_mask")]
+    if counts := [x.count_nonzero() for x in masks if x.ndim == 2]:
+      return [*counts]
+    if sizes := [x.numel() for k, x in named if matches(k, "input_ids")]:
+      return [*sizes]
+  return []
+
+
+def _count_examples(batch: object) -> int:
+  """Returns the length of a batch's first tensor, or of its list of rows."""
+  rows = len(batch) if isinstance(batch, list) else 1
+  return next((len(x) for _, x in _list_tensors(batch) if x.ndim), rows)
+
+
+def _list_tensors(
+  value: object, name: str = ""
+) -> Iterator[tuple[str, torch.Tensor]]:
+  """Yields the tensors in nested containers, each with its innermost key."""
+  if isinstance(value, torch.Tensor):
+    yield name, value
+  elif isinstance(value, Mapping):
+    for key, item in value.items():
+      yield from _list_tensors(item, str(key))
+  elif isinstance(value, list | tuple):
+    for item in value:
+      yield from _list_tensors(item, name)
 
 
 __all__ = ["Callback"]

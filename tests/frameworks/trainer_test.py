@@ -265,6 +265,91 @@ def test_the_reported_loss_is_the_trainers(tmp_path, caplog, name):
   assert list_warnings(caplog) == []
 
 
+def call_inner_model(model, inputs, **_):
+  ids, mask = inputs.pop("input_ids"), inputs["attention_mask"]
+  return model.lm_head(model.model(ids, mask).last_hidden_state).square().mean()
+
+
+def call_by_position(model, inputs, **_):
+  return model(inputs["input_ids"]).logits.square().mean()
+
+
+def call_twice(model, inputs, **_):
+  return (model(**inputs).logits * model(**inputs).logits).mean()
+
+
+def compare_pair(model, inputs, **_):
+  chosen, rejected = (model.model(x)[0] for x in inputs.values())
+  return (chosen - rejected).square().mean()
+
+
+def generate_text(model, inputs, **_):
+  return model(input_ids=inputs["prompt"].repeat(1, 3)).logits.square().mean()
+
+
+def embed_features(model, inputs, **_):
+  return model.model.embed_tokens(inputs["features"]).square().mean()
+
+
+@pytest.mark.parametrize(
+  "compute_loss, columns, tokens_per_row",
+  [
+    (call_inner_model, ("input_ids", "attention_mask"), 5),
+    (call_by_position, ("input_ids",), 8),
+    (call_twice, ("input_ids", "attention_mask"), 5),
+    (compare_pair, ("chosen_input_ids", "rejected_input_ids"), 16),
+    (generate_text, ("prompt",), 24),
+    (embed_features, ("features",), 1),
+  ],
+)
+def test_tokens_are_counted_however_the_model_is_called(
+  tmp_path, compute_loss, columns, tokens_per_row
+):
+  ours = make_callback(tmp_path)
+  options = {"gradient_accumulation_steps": 2, "remove_unused_columns": False}
+  trainer = make_trainer(tmp_path, [ours], **options)
+  row = dict.fromkeys(columns, torch.arange(8))
+  if "attention_mask" in row:
+    row["attention_mask"] = (torch.arange(8) < 5).long()
+  trainer.train_dataset, trainer.compute_loss = [row] * 32, compute_loss
+  trainer.train()
+  counted = read_restarts(tmp_path)[0][-1].tokens
+  assert list(counted) == [2 * 8 * tokens_per_row] * 12
+
+
+def list_first_rows(workdir, data, learner):
+  """Returns the rows of a trainer's first steps, with `data_seed=learner`."""
+  seen = []
+
+  def collate(rows):
+    seen.extend(int(x["row"]) for x in rows)
+    ids = torch.zeros(len(rows), 2, dtype=torch.long)
+    return {"input_ids": ids, "labels": ids}
+
+  options = {"data_seed": learner, "remove_unused_columns": False}
+  trainer = make_trainer(workdir, [], max_steps=4, **options)
+  trainer.train_dataset, trainer.data_collator = data, collate
+  trainer.train()
+  return seen[:32]
+
+
+@pytest.mark.parametrize("shards", [1, 8])
+def test_the_manuals_advice_gives_learners_different_data(tmp_path, shards):
+  datasets = importlib.import_module("datasets")
+  split = importlib.import_module("datasets.distributed").split_dataset_by_node
+  table = datasets.Dataset.from_dict({"row": range(4000)})
+  stream = table.to_iterable_dataset(shards).shuffle(seed=42)
+
+  def count_shared(select):
+    one, other = (list_first_rows(tmp_path, select(m), m) for m in range(2))
+    assert len(set(one)) == len(set(other)) == 32
+    return len(set(one) & set(other))
+
+  assert count_shared(lambda m: table) <= 2
+  assert count_shared(lambda m: stream) == 32, "The manual warns of this."
+  assert count_shared(lambda m: split(stream, m, 2)) == 0
+
+
 def test_an_unknown_loss_is_left_out_with_one_warning(tmp_path, caplog):
   bypass = on("train_begin", lambda *_: delattr(trainer, "training_step"))
   trainer = make_trainer(tmp_path, [make_callback(tmp_path), bypass])
