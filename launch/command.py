@@ -75,8 +75,8 @@ def run(
     except DamagedCommit as error:
       from ddiloco.live.run import restore
 
-      remedy = restore.remedy(error.round, flags.FLAGS.flag_values_dict())
-      _complain(f"the run cannot go on: {error}. {remedy}")
+      options = restore.format_options(flags.FLAGS.flag_values_dict())
+      _complain(f"the run cannot go on: {error.explain(options)}")
       return Exit.DAMAGED
     except (ExchangeError, DamagedRun, OSError) as error:
       _complain(f"the run cannot go on: {error}")

@@ -8,6 +8,8 @@ A run keeps restore points by default. They are listed with the snapshots,
 which a run takes with --config.snapshot.every_rounds=100. --newest needs
 neither: it continues a damaged run from its newest commit, and only a damaged
 fragment goes back.
+
+A run of ddiloco.join is only created: its scripts then join the new run.
 """
 
 import pathlib
@@ -16,7 +18,7 @@ import shutil
 
 from absl import flags
 
-from ddiloco.config import Config, ConfigError
+from ddiloco.config import OWN_LOOP, Config, ConfigError
 from ddiloco.config.types import Exit
 from ddiloco.engine import restoring
 from ddiloco.live.run import releases, restore
@@ -60,6 +62,20 @@ def _announce(
   print(printable(f"{into} holds a run that continues from round {t}."))
   for remark in restore._remarks(cut, latest, config):
     print(printable(remark))
+
+
+def _prepare_for_loops(workdir: pathlib.Path, into: pathlib.Path) -> None:
+  """Copies what `export` needs of a loop's workdir, and says how to train."""
+  from ddiloco.loop import initial  # imports JAX
+
+  (into / "cache").mkdir(exist_ok=True)
+  for name in initial.SHAPES, initial.VALUES:
+    if (workdir / "cache" / name).exists():
+      shutil.copyfile(workdir / "cache" / name, into / "cache" / name)
+  place = url = INTO_EXCHANGE.value or str(into)
+  if INTO_EXCHANGE.value and "://" not in url:  # Else it would be a workdir.
+    place = f"file://{pathlib.Path(url).absolute()}"
+  print(printable(f"To train, let your scripts join {place!r}."))
 
 
 def main() -> int:
@@ -124,6 +140,9 @@ def main() -> int:
       "it with --config, add --config.live.checkpoints="
       + printable(shlex.quote(config.live.checkpoints))
     )
+  if config.program == OWN_LOOP:
+    _prepare_for_loops(workdir, into)
+    return Exit.OK
   if not START.value:
     print(printable(f"To train: ddiloco local --workdir={into}"))
     return Exit.OK

@@ -24,14 +24,14 @@ from ddiloco.engine.arrays.programs import hash_on_host
 from ddiloco.loop.leaves import Leaves, Tree, to_home
 from ddiloco.report import folders
 
-_VALUES, _SHAPES = "initial.npz", "initial.json"
+VALUES, SHAPES = "initial.npz", "initial.json"
 
 
 def save_shapes(tensors: Mapping[str, jax.Array], folder: pathlib.Path) -> None:
   """Writes the shape and the type of each tensor."""
   folder.mkdir(parents=True, exist_ok=True)
   specs = {name: (x.shape, x.dtype.name) for name, x in tensors.items()}
-  folders.write_atomically(folder / _SHAPES, json.dumps(specs).encode())
+  folders.write_atomically(folder / SHAPES, json.dumps(specs).encode())
 
 
 def save_values(
@@ -48,7 +48,7 @@ def save_values(
   `may_replace` is asked last, as another loop may have written them meanwhile.
   Before that, `check` gets the names of the f32 tensors that are not finite.
   """
-  path = folder / f"{_VALUES}.{uuid.uuid4().hex}"
+  path = folder / f"{VALUES}.{uuid.uuid4().hex}"
   non_finite: dict[str, None] = {}
   try:
     with zipfile.ZipFile(path, "w") as archive:
@@ -71,7 +71,7 @@ def save_values(
               non_finite[name] = None
     check(list(non_finite))
     if may_replace() or not has_values(folder):
-      path.replace(folder / _VALUES)
+      path.replace(folder / VALUES)
   finally:
     path.unlink(missing_ok=True)
 
@@ -94,7 +94,7 @@ def read_fragment(layout: Layout, p: int, tree: Tree, leaves: Leaves) -> bytes:
 
 def has_values(folder: pathlib.Path) -> bool:
   """Whether a loop has left its tensors in this folder, in a whole file."""
-  return zipfile.is_zipfile(folder / _VALUES)
+  return zipfile.is_zipfile(folder / VALUES)
 
 
 def read_checksums(
@@ -106,31 +106,31 @@ def read_checksums(
   """
   specs, found = shapes(folder), {}
   try:
-    with np.load(folder / _VALUES, allow_pickle=False) as file:
+    with np.load(folder / VALUES, allow_pickle=False) as file:
       for name in names:
         if comment := file.zip.getinfo(f"{name}.npy").comment:
           found[name] = int(comment)
         else:
           found[name] = hash_on_host(file[name].view(specs[name].dtype))
   except (OSError, KeyError, ValueError, zipfile.BadZipFile) as error:
-    raise _unreadable(folder / _VALUES, error) from error
+    raise _unreadable(folder / VALUES, error) from error
   return found
 
 
 def shapes(folder: pathlib.Path) -> dict[str, jax.ShapeDtypeStruct]:
   """The tensors without their values; `ConfigError`."""
-  if not (folder / _SHAPES).exists():  # release 0.2.0 wrote only the values
+  if not (folder / SHAPES).exists():  # release 0.2.0 wrote only the values
     return jax.tree.map(
       lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), _read(folder)
     )
   try:
-    specs = json.loads((folder / _SHAPES).read_text())
+    specs = json.loads((folder / SHAPES).read_text())
     return {
       name: jax.ShapeDtypeStruct(tuple(shape), jnp.dtype(dtype))
       for name, (shape, dtype) in specs.items()
     }
   except (OSError, ValueError, TypeError) as error:
-    raise _unreadable(folder / _SHAPES, error) from error
+    raise _unreadable(folder / SHAPES, error) from error
 
 
 def values(folder: pathlib.Path) -> dict[str, jax.Array]:
@@ -144,10 +144,10 @@ def values(folder: pathlib.Path) -> dict[str, jax.Array]:
 
 def _read(folder: pathlib.Path) -> dict[str, np.ndarray]:
   try:
-    with np.load(folder / _VALUES, allow_pickle=False) as file:
+    with np.load(folder / VALUES, allow_pickle=False) as file:
       return {name: file[name] for name in file}
   except (OSError, ValueError, zipfile.BadZipFile) as error:
-    raise _unreadable(folder / _VALUES, error) from error
+    raise _unreadable(folder / VALUES, error) from error
 
 
 def _unreadable(path: pathlib.Path, error: Exception) -> ConfigError:

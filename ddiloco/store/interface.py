@@ -31,7 +31,25 @@ class DamagedCommit(DamagedRun):
   def __init__(self, t: int, message: str):
     """Takes the commit's round."""
     super().__init__(message)
-    self.round = t
+    self.round, self.problem = t, message
+
+  def __str__(self) -> str:
+    return self.explain("--workdir=WORKDIR --into=NEW_WORKDIR")
+
+  def explain(self, options: str) -> str:
+    """Returns the problem, and the way back with these flags for `restore`.
+
+    It is one line, because a launcher shows only a log's last lines.
+    """
+    if not self.round:
+      return (
+        f"{self.problem}. The run cannot continue without it: bring it back "
+        "from a copy, or start a new run in another workdir."
+      )
+    return (
+      f"{self.problem}. Starting again does not help. A new run can continue "
+      f"from all that is intact: ddiloco restore --newest {options}"
+    )
 
 
 class Item(NamedTuple):

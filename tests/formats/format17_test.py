@@ -123,8 +123,8 @@ def test_it_is_reported_exported_and_restored(run, expected, tmp_path):
 
   for name, which in ("a", "--newest"), ("b", "--round=64"):
     into = runs.Stored(tmp_path / name, str(tmp_path / name / "exchange"))
-    done("restore", *run.flags, which, f"--into={into.workdir}", "--nostart")
-    params = load(into)
+    done("restore", *run.flags, which, f"--into={into.workdir}")
+    params = ddiloco.load_params(into.workdir)  # with the frozen leaf
     assert (digest(params) == expected.last_merge) == (which == "--newest")
     assert measure_loss(params) == pytest.approx(expected.loss, rel=0.2)
   assert run.objects() == before

@@ -12,6 +12,7 @@ import json
 import os
 import pathlib
 import re
+import shlex
 import uuid
 from collections.abc import Mapping
 from typing import Any
@@ -48,7 +49,7 @@ from ddiloco.protocol.schedule import make_schedule
 from ddiloco.protocol.snapshots import Manifest, with_bytes, with_fragments
 from ddiloco.report import numbering
 from ddiloco.store import sealing
-from ddiloco.store.interface import DamagedRun, Exchange
+from ddiloco.store.interface import DamagedCommit, DamagedRun, Exchange
 from ddiloco.store.sealing import SealedExchange
 
 _TAKEN = (
@@ -194,25 +195,13 @@ def _count_rounds(manifest: Manifest, t: int) -> int:
   )
 
 
-def remedy(t: int, flags: Mapping[str, Any]) -> str:
-  """Advice on a damaged commit, using the flags of the failed command.
-
-  It is one line, since a log's last words are taken by lines.
-  """
-  if not t:
-    return (
-      "The run cannot continue without it: bring it back from a copy, or start "
-      "a new run in another --workdir."
-    )
+def format_options(flags: Mapping[str, Any]) -> str:
+  """Returns the flags that restore the run of a command that has failed."""
   workdir = flags["workdir"]
   local = flags["exchange"] == exchange_url(pathlib.Path(workdir), "")
   names = ("workdir", *(() if local else ("exchange",)), "run_key_file")
-  options = " ".join(f"--{name}={flags[name]}" for name in names if flags[name])
-  return (
-    "Starting again does not help. A new run can continue from all that is "
-    f"intact: ddiloco restore --newest {options} "
-    f"--into={workdir}-whole"
-  )
+  options = [f"--{name}={flags[name]}" for name in names if flags[name]]
+  return shlex.join([*options, f"--into={os.path.abspath(workdir)}-whole"])
 
 
 def config_of(
@@ -397,7 +386,8 @@ def _newest_commit(
       return read_commit(item.value, t, first.run_id)
     except DamagedRun as error:
       round_ = numbering.count_rounds(_read_course(source), t)
-      logger.warning("round %d is skipped: %s", round_, error)
+      problem = error.problem if isinstance(error, DamagedCommit) else error
+      logger.warning("round %d is skipped: %s", round_, problem)
   raise ConfigError(
     f"no commit after the first is intact in {source.url}. Restore a "
     "snapshot, if there is one (ddiloco restore without --newest lists them), "
