@@ -11,6 +11,7 @@ import sys
 
 import pytest
 
+import ddiloco
 from ddiloco import configs
 from ddiloco.config import keys
 from ddiloco.engine.plugins import importing
@@ -49,6 +50,10 @@ def exists(owner, name):
 def accepts(function, documented):
   """Whether the calls with the fewest and the most arguments still bind."""
   signature = inspect.signature(function)
+  kinds = [x.kind for x in signature.parameters.values()]
+  if "**" in documented and inspect.Parameter.VAR_KEYWORD not in kinds:
+    return False
+  documented = [x for x in documented if x != "**"]
   ordered = [x.rstrip("?") for x in documented if "=" not in x]
   if list(signature.parameters)[: len(ordered)] != ordered:
     return False
@@ -87,6 +92,30 @@ def test_a_changed_signature_is_noticed(function, is_accepted):
   assert accepts(function, ["a", "b?", "c=?"]) == is_accepted
 
 
+def test_lost_settings_are_noticed():
+  assert accepts(lambda a, **settings: None, ["a", "**"])
+  assert not accepts(lambda a: None, ["a", "**"])
+
+
+@pytest.mark.slow
+@pytest.mark.torch
+@pytest.mark.parametrize("name", DOCUMENTED["callbacks"])
+def test_callbacks(name, monkeypatch):
+  monkeypatch.setenv("KERAS_BACKEND", "jax")
+  pytest.importorskip("torch")
+  callback = pkgutil.resolve_name(name)
+  assert accepts(callback, DOCUMENTED["callbacks"][name].split()), ADVICE
+  assert hasattr(callback, "island"), ADVICE
+
+
+def test_errors():
+  for name, base in list_pairs("errors"):
+    assert issubclass(getattr(ddiloco, name), pkgutil.resolve_name(base)), (
+      ADVICE
+    )
+  assert ddiloco.DamagedCommit(7, "damaged").round == 7, ADVICE
+
+
 @pytest.mark.slow
 def test_commands_and_flags():
   output = subprocess.check_output(
@@ -120,6 +149,7 @@ def test_shipped_configs_studies_and_scripts():
     kind: names.split() for kind, names in DOCUMENTED["shipped"].items()
   }
   assert not set(shipped["configs"]) - set(configs.names()), ADVICE
+  assert all(map(configs.get, shipped["variants"])), ADVICE
   studies = [f"experiments.studies.{name}" for name in shipped["studies"]]
   modules = [*studies, *shipped["scripts"]]
   assert not [x for x in modules if not importlib.util.find_spec(x)], ADVICE
