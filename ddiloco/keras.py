@@ -9,9 +9,11 @@ import pathlib
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
+import jax
 import keras
 
 from ddiloco.config import ConfigError
+from ddiloco.live.log import logger
 from ddiloco.loop import buffers, callbacks, frameworks
 from ddiloco.loop.island import Island, copy_changed_buffers
 from ddiloco.protocol.rules import COMPLETED
@@ -78,6 +80,24 @@ def _read_moments(optimizer: Any, variables: Mapping[str, Any]) -> list[object]:
   return [{"nu": read(_SQUARES)}, {"count": 0, "mu": momenta}]
 
 
+def _check_moments(optimizer: Any, moments: list[object]) -> None:
+  """Warns of an optimizer other than SGD whose moments were not found."""
+  optimizer = getattr(optimizer, "inner_optimizer", optimizer)
+  unknown = [
+    type(x).__name__
+    for x in getattr(optimizer, "optimizers", [optimizer])
+    if not isinstance(x, keras.optimizers.SGD)
+  ]
+  has_moments = any(hasattr(x, "shape") for x in jax.tree.leaves(moments))
+  if unknown and not has_moments:
+    logger.warning(
+      "the moments of %s are not known, so the merge cannot tell which values "
+      "this learner needs. If the learners' data differs, derive it from one "
+      "of Keras' optimizers, or use ddiloco.join and pass opt_state.",
+      ", ".join(unknown),
+    )
+
+
 __all__ = ["Callback"]
 
 _BACKENDS = "jax", "torch"
@@ -102,7 +122,7 @@ class Callback(keras.callbacks.Callback):
     self._slot = callbacks.IslandSlot(place, options)
     self._variables: dict[str, keras.Variable] = {}
     self._sums = 0.0, 0.0  # of the epoch's losses and examples
-    self._is_training = self._has_begun = False
+    self._is_training = self._has_begun = self._has_stepped = False
     self._kept: _Weights = {}  # the island's weights, while no step is taken
     self._kept_buffers: Mapping[str, object] = {}  # likewise, the stored ones
     self._before: list[tuple[keras.Variable, object]] = []  # a step to undo
@@ -147,6 +167,9 @@ class Callback(keras.callbacks.Callback):
     examples, metrics = self._measure_step(model)
     metrics["learning_rate"] = _to_number(model.optimizer.learning_rate)
     state = _read_moments(model.optimizer, self._variables)
+    if not self._has_stepped:
+      self._has_stepped = True
+      _check_moments(model.optimizer, state)
     with follow_weights(model):
       params = self._read()
       self._write(self.island.step(params, examples, metrics, opt_state=state))

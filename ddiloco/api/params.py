@@ -14,6 +14,7 @@ import numpy as np
 
 from ddiloco import _shipped
 from ddiloco.algo import codecs, fragments
+from ddiloco.algo.finite import format_paths
 from ddiloco.algo.fragments import Layout
 from ddiloco.api import tables
 from ddiloco.config import OWN_LOOP, Config, ConfigError
@@ -187,17 +188,17 @@ def _check_buffers(
     raise buffers.make_error(whose, paths)
   if paths := keeper.list_missing(stored, own, recorded, is_initial):
     raise keeper.make_missing_error(paths)
-  checked = buffers.Kind.SAVED, buffers.Kind.PARAMETER
+  checked = {buffers.Kind.PARAMETER, *(() if stored else [buffers.Kind.SAVED])}
   if paths := [
     path
     for path in constant
-    if path not in recorded and own[path].kind in checked and not stored
+    if path not in recorded and own[path].kind in checked
   ]:
     logger.warning(
       "the run has no record of %s, so load_params leaves them as they are. "
       "Unless the model has the learners' values for them, it is not the "
       "trained one. A run records them if loops join with the whole module.",
-      buffers.format_paths(paths),
+      format_paths(paths),
     )
 
 

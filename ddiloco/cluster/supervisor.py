@@ -380,7 +380,7 @@ class Supervisor:
       summary = record.summary_of(self._exchange) or {}
     except ExchangeError:
       return
-    except (ConfigError, DamagedRun):
+    except ConfigError, DamagedRun:
       summary = {}  # The processes that need the record report its damage.
     self._data_told = True
     for key, prefix in (("lines", ""), ("warnings", "warning: ")):

@@ -49,7 +49,7 @@ class Fork:
     if self.returncode is None and self._has_ended():
       try:
         self.returncode = self._warm.ask(self.pid)
-      except (OSError, ValueError):  # that is gone, and has told it to end
+      except OSError, ValueError:  # that is gone, and has told it to end
         self.returncode = -signal.SIGTERM
     return self.returncode
 
@@ -91,7 +91,7 @@ class Warm:
         self._start()
       request = child.arguments, environment, str(child.log), child.niceness
       return Fork(self, self.ask(request))
-    except (OSError, ValueError):
+    except OSError, ValueError:
       return start_here(child)
 
   def close(self) -> None:

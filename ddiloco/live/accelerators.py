@@ -71,7 +71,7 @@ def _count_wsl_gpus() -> int:
     return 0
   try:
     listed = subprocess.check_output([program, "-L"], text=True, timeout=30)
-  except (OSError, subprocess.SubprocessError):
+  except OSError, subprocess.SubprocessError:
     return 0
   return sum(line.startswith("GPU ") for line in listed.splitlines())
 

@@ -293,7 +293,7 @@ def die_with_parent() -> None:
   set_parent_death_signal = 1
   try:
     ctypes.CDLL(None).prctl(set_parent_death_signal, signal.SIGTERM)
-  except (OSError, AttributeError):
+  except OSError, AttributeError:
     threading.Thread(
       target=_watch_parent, args=[int(parent)], name="parent", daemon=True
     ).start()
@@ -322,6 +322,6 @@ def _ask_state(pid: int) -> str:
   command = ["ps", "-o", "stat=", "-p", str(pid)]
   try:
     state = subprocess.check_output(command, text=True, timeout=_PS_TIMEOUT_S)
-  except (OSError, subprocess.SubprocessError):
+  except OSError, subprocess.SubprocessError:
     return ""
   return state.strip()

@@ -37,7 +37,7 @@ loop's syncer. `bounds` finds the ranges and masks that steps enforce, and
 `constraints` records them.
 
 `gradient_sizes` measures what an update tells the merge of the optimizer's
-moments, and `torch_moments` reads those of PyTorch.
+moments, and `torch_moments` measures those of PyTorch.
 
 `observers` has the interface of the checks and logs that watch each step, such
 as those in `advice`, `first_steps`, `masters` and `timing`. `host_memory` warns

@@ -7,8 +7,6 @@ compared with the run's, and a model whose frozen weights differ is refused.
 The exchange does not store constant tensors, so it holds their summaries
 instead. Two tensors count as equal if rounding explains their difference: one
 may have been cast to another type, or computed on another processor.
-
-The exchange holds such small records of a loop's model twice.
 """
 
 import enum
@@ -27,6 +25,7 @@ import numpy as np
 import xxhash
 from jax.experimental import multihost_utils
 
+from ddiloco.algo.finite import format_paths
 from ddiloco.config import ConfigError
 from ddiloco.engine.arrays.placing import put
 from ddiloco.engine.arrays.programs import hash_on_devices, hash_on_host
@@ -235,7 +234,6 @@ def list_unset_statistics(buffers: Buffers) -> list[str]:
 
 Summaries = Mapping[str, Summary]  # by path
 _KEYS, _KIND = (keys.FROZEN, keys.FROZEN_COPY), "frozen"
-_NAMED = 8  # paths that a message names
 # The relative distances that count as rounding. That to bfloat16 is below 0.4%.
 _SAME_TYPE, _OTHER_TYPE = 1e-3, 1e-2
 
@@ -298,9 +296,3 @@ def make_error(whose: str, paths: Sequence[str]) -> ConfigError:
     "values that the run began with first, and use the same seed if they are "
     "random."
   )
-
-
-def format_paths(paths: Sequence[str]) -> str:
-  """Returns the first few paths, for a message."""
-  more = f" and {len(paths) - _NAMED} more" if len(paths) > _NAMED else ""
-  return ", ".join(map(repr, paths[:_NAMED])) + more

@@ -1,7 +1,7 @@
 """Measures a loop's gradient sizes, by which the merge weights its values.
 
 A JAX loop lends its optimizer's state for one call of `Island.step`, because
-its next step may donate that. A PyTorch tensor knows its optimizer itself.
+its next step may donate that. A PyTorch tensor measures its own gradients.
 
 Each fragment's last sizes are kept. They serve the updates that a loop sends
 while it leaves, when it lends no state.
@@ -15,11 +15,12 @@ import numpy as np
 
 from ddiloco.algo import importance
 from ddiloco.algo.coders import Array
+from ddiloco.algo.finite import format_paths
 from ddiloco.algo.fragments import Layout, named_leaves
 from ddiloco.config import Config
 from ddiloco.engine.arrays import size_bytes
 from ddiloco.engine.learner.moments import SizeMeter
-from ddiloco.engine.learner.squares import Squares, find_squares
+from ddiloco.engine.learner.squares import Squares, find_squares, list_unread
 from ddiloco.live.log import logger
 from ddiloco.loop.leaves import InPlaceLeaf, Leaf, Moment
 
@@ -67,19 +68,17 @@ class GradientSizes:
       self._state = None
 
   def _prepare(self, opt_state: object) -> None:
-    if isinstance(self._meter, _InPlaceMeter):
-      return
-    if self._meter.finds(opt_state):
+    if isinstance(self._meter, SizeMeter):
       self._meter.compile(opt_state)
-    elif any(
-      np.ndim(x) > 1 and "trace" not in path  # That is the momentum of SGD.
-      for path, x in named_leaves(opt_state)
-    ):
+    pairs = zip(self._layout.tensors, self._layout.assignment, strict=True)
+    merged = [tensor for tensor, fragments in pairs if fragments is not None]
+    if paths := list_unread(opt_state, merged):
       logger.warning(
-        "opt_state has no moments with the paths and shapes of params, so the "
-        "merge cannot tell which values this learner needs. SGD needs none. "
-        'For an optimizer of your own, pass opt_state={"nu": squares}, where '
-        "squares has the structure of params."
+        "opt_state has no moments with the paths and shapes of params, for %s. "
+        "So the merge cannot tell which of their values this learner needs. "
+        'SGD needs none. Otherwise pass opt_state={"nu": squares}, where '
+        "squares has the structure of params.",
+        format_paths(paths),
       )
 
   def measure(self, p: int, leaves: Sequence[Leaf]) -> Array | None:

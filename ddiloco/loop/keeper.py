@@ -18,6 +18,7 @@ from typing import Protocol
 
 import numpy as np
 
+from ddiloco.algo.finite import format_paths
 from ddiloco.engine import loop_buffers
 from ddiloco.engine.loop_buffers import Stored, Trained
 from ddiloco.engine.ports import run_calls
@@ -85,7 +86,7 @@ def list_missing(
 def make_missing_error(paths: Sequence[str]) -> DamagedRun:
   """Returns the refusal of a model that would lack these trained buffers."""
   return DamagedRun(
-    f"the run does not have the trained values of {buffers.format_paths(paths)}"
+    f"the run does not have the trained values of {format_paths(paths)}"
     ", so the model would not be the trained one. If a learner has only just "
     "begun, try again. Otherwise load them from a checkpoint of yours into the "
     "model first, or train on with the whole module, which stores them."
@@ -126,6 +127,13 @@ class BufferKeeper:
     self._recorded = buffers.record_frozen(
       exchange, self._summaries, folder, leaves
     )
+    frozen = [path for path, x in own.items() if x.kind is Kind.PARAMETER]
+    if unknown := [path for path in frozen if path not in self._recorded]:
+      logger.warning(
+        "the run has no record of the frozen %s, as if it began with another "
+        "quantization. Make sure that they belong to the same model.",
+        format_paths(unknown),
+      )
     self._suspects = [x for x in own if not self._is_initial(x, own[x].kind)]
     # An earlier start may have changed one, and died before it recorded that.
     is_restart = learner in keys.newest_lives(exchange.list(keys.MEMBERS))
@@ -205,7 +213,7 @@ class BufferKeeper:
       logger.warning(
         "the run does not have the trained values of %s, so learner %d trains "
         "them again from their initial values",
-        buffers.format_paths(paths),
+        format_paths(paths),
         self._learner,
       )
 

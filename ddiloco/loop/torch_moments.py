@@ -1,68 +1,61 @@
-"""Reduces the state of a PyTorch optimizer to the sizes of its gradients.
+"""Measures the sizes of the gradients that PyTorch optimizers step with.
 
-Only a piece is read at a time, on its own device, and only its sums reach the
-host. State that is quantized, sharded or projected gives no sizes.
+An optimizer's state may be quantized, sharded or named in any way, so it is not
+read. Instead, each weight has a moving average of the row and column sums of
+its squared gradients. These stay on its device, and no step waits for them.
 """
 
 import functools
 import re
-from collections.abc import Mapping
 from typing import TypeGuard
 
+import numpy as np
 import torch
 from torch.optim import Optimizer
 
-from ddiloco.algo import importance
-from ddiloco.algo.importance import Sizes
+from ddiloco.algo.importance import DTYPE, Sizes, make_spec
 from ddiloco.engine.learner.squares import Kind
 from ddiloco.loop.leaves import Index, Moment, Shape
 
-# The keys of a parameter's state. The first that fit are used.
-_KEYS = (
-  (Kind.SQUARES, ["exp_avg_sq"]),  # Adam and its relatives
-  (Kind.SQUARES, ["square_avg"]),  # RMSprop, Adadelta
-  (Kind.SQUARES, ["sum"]),  # Adagrad
-  (Kind.SQUARES, ["variance"]),  # Adafactor, for a vector
-  (Kind.FACTORS, ["row_var", "col_var"]),  # Adafactor
-  (Kind.FACTORS, ["exp_avg_sq_row", "exp_avg_sq_col"]),  # that of transformers
-  (Kind.MOMENTUM, ["exp_inf"]),  # Adamax
-  (Kind.MOMENTUM, ["exp_avg"]),  # Lion
-)
-# SGD and its relatives have this key too, so the optimizer's name decides.
-_BUFFER = Kind.MOMENTUM, ["momentum_buffer"]
-_NORMALIZING = re.compile("muon|lion|signum|signsgd", re.IGNORECASE)
-_ROTATED = "GG"  # SOAP keeps its moments in the eigenbases of these matrices.
+_FIRST_STEPS = 16  # of an optimizer, which are all measured
+_LATER_SHARE = 1 / 8  # of its later steps
+_GOLDEN = (5**0.5 - 1) / 2  # Its multiples share no period with a loop's tasks.
+_DECAY = 0.98  # for each step that is measured
+_SGD = re.compile("(?<!sign)sgd|lbfgs", re.IGNORECASE)
 
 
-def find_moment(optimizer: Optimizer, stepped: torch.Tensor) -> Moment | None:
-  """Returns what an optimizer knows of a tensor's squared gradients."""
-  state = optimizer.state.get(stepped)
-  if not isinstance(state, Mapping) or _ROTATED in state:
-    return None
-  is_normalizing = _NORMALIZING.search(type(optimizer).__name__)
-  for kind, keys in (*_KEYS, _BUFFER) if is_normalizing else _KEYS:
-    moment = Moment(kind, [state.get(key) for key in keys])
-    if fits(moment, stepped.shape):
-      return moment
-  return None
+def is_measured(optimizer: Optimizer, step: int) -> bool:
+  """Whether to measure this step. SGD's updates have their gradients' sizes."""
+  if step >= _FIRST_STEPS and step * _GOLDEN % 1 >= _LATER_SHARE:
+    return False
+  wrapped = (x for x in vars(optimizer).values() if isinstance(x, Optimizer))
+  return not any(_SGD.search(type(x).__name__) for x in (optimizer, *wrapped))
+
+
+@torch.no_grad()
+def add(moment: Moment | None, gradient: torch.Tensor | None) -> Moment | None:
+  """Returns a weight's averages after one more gradient."""
+  if gradient is None or not is_plain(gradient := gradient.to_dense()):
+    return moment
+  if gradient.is_cuda and torch.cuda.is_current_stream_capturing():
+    return moment  # A CUDA graph would outlive these arrays.
+  # A cast would copy it on a CPU. The sums are rounded to bfloat16 anyway.
+  dtype = torch.float32 if gradient.dtype == torch.float16 else None
+  sums = []
+  for i, axes in enumerate(_list_summed_axes(tuple(gradient.shape))):
+    norms = gradient
+    if axes:
+      norms = torch.linalg.vector_norm(gradient, 2, axes, True, dtype=dtype)
+    # The gradients of a step that a GradScaler skips are not finite.
+    sums.append(norms.float().square().nan_to_num_(0, 0, 0))
+    if moment and moment.arrays[i].shape == norms.shape:
+      sums[i].add_(moment.arrays[i].to(norms.device), alpha=_DECAY)
+  return Moment(Kind.FACTORS, sums)
 
 
 def fits(moment: Moment, shape: Shape) -> bool:
-  """Whether a moment has plain values for a tensor of this shape."""
-  if not all(map(_is_readable, moment.arrays)):
-    return False
-  shapes = [x.shape for x in moment.arrays]
-  if moment.kind is not Kind.FACTORS:
-    return shapes == [shape]
-  if len(shape) < 2:
-    return False
-  *stack, rows, columns = shape
-  without_axes = [(*stack, rows), (*stack, columns)]
-  return shapes in (without_axes, [(*stack, rows, 1), (*stack, 1, columns)])
-
-
-def _is_readable(value: object) -> bool:
-  return is_plain(value) and value.dtype.itemsize > 1  # FP8 needs its scales.
+  """Whether a moment from a loop's `opt_state` has a plain array like this."""
+  return [is_plain(x) and x.shape for x in moment.arrays] == [shape]
 
 
 def is_plain(value: object) -> TypeGuard[torch.Tensor]:
@@ -76,34 +69,38 @@ def is_plain(value: object) -> TypeGuard[torch.Tensor]:
 
 def measure(moment: Moment, shape: Shape, index: Index) -> Sizes:
   """Returns the sizes of a piece of a tensor, as `importance.measure` does."""
-  squares = _find_squares(moment, shape, index)
-  # Casting a piece would copy it. The sums are rounded to bfloat16 anyway.
-  dtype = torch.float32 if squares.dtype == torch.float16 else None
-  sums = [
-    squares.sum(axes, keepdim=True, dtype=dtype) if axes else squares
-    for axes in _list_summed_axes(tuple(squares.shape))
-  ]
-  return Sizes(
-    *(x.float().cpu().numpy().astype(importance.DTYPE) for x in sums)
-  )
+  if moment.kind is Kind.FACTORS:
+    whole = Sizes(*(x.cpu().numpy() for x in moment.arrays))
+    sizes = _cut(whole, shape, index) if index else whole
+    return Sizes(*(x.astype(DTYPE) for x in sizes))
+  squares = moment.arrays[0].detach()[index].float()
+  squares = squares.square() if moment.kind is Kind.MOMENTUM else squares
+  summed = _list_summed_axes(tuple(squares.shape))
+  sums = (squares.sum(x, keepdim=True) if x else squares for x in summed)
+  return Sizes(*(x.cpu().numpy().astype(DTYPE) for x in sums))
+
+
+def _cut(whole: Sizes, shape: Shape, index: Index) -> Sizes:
+  """Takes each square for its row's share of its column's sum."""
+  total = whole.rows.sum(_list_summed_axes(shape)[1], keepdims=True)
+  factors = [whole.rows / np.where(total > 0, total, 1), whole.columns]
+  views = [np.broadcast_to(x, shape)[index] for x in factors]
+  one, other = (x[*(slice(None if n else 1) for n in x.strides)] for x in views)
+  piece, sums = views[0].shape, []
+  specs = zip(_list_summed_axes(piece), make_spec(piece), strict=True)
+  for axes, spec in specs:
+    # Summing each factor first avoids a product of the piece's size.
+    a, b = (
+      x.sum(tuple(i for i in axes if y.shape[i] == 1), keepdims=True)
+      for x, y in ((one, other), (other, one))
+    )
+    sums.append(np.full(spec.shape, (a * b).sum(axes, keepdims=True)))
+  return Sizes(*sums)
 
 
 @functools.lru_cache(maxsize=1024)
-def _list_summed_axes(shape: Shape) -> list[list[int]]:
+def _list_summed_axes(shape: Shape) -> list[tuple[int, ...]]:
   return [
-    [axis for axis, n in enumerate(shape) if x.shape[axis] != n]
-    for x in importance.make_spec(shape)
+    tuple(axis for axis, n in enumerate(shape) if x.shape[axis] != n)
+    for x in make_spec(shape)
   ]
-
-
-def _find_squares(moment: Moment, shape: Shape, index: Index) -> torch.Tensor:
-  arrays: list[torch.Tensor] = [x.detach() for x in moment.arrays]
-  if moment.kind is Kind.SQUARES:
-    return arrays[0][index]
-  if moment.kind is Kind.MOMENTUM:
-    return arrays[0][index].to(torch.float32, copy=True).square_()
-  rows = arrays[0].float().reshape(*shape[:-1], 1)
-  columns = arrays[1].float().reshape(*shape[:-2], 1, shape[-1])
-  mean = rows.mean(-2, keepdim=True)
-  shares = rows / mean.where(mean > 0, 1)
-  return shares.expand(shape)[index] * columns.expand(shape)[index]

@@ -14,20 +14,25 @@ time it is found. So such a weight is copied before the step, and put back.
 """
 
 import collections
+import contextlib
+import functools
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
 import xxhash
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.optim.optimizer import (
+  register_optimizer_step_post_hook,
+  register_optimizer_step_pre_hook,
+)
 
-from ddiloco.loop import buffers
+from ddiloco.loop import buffers, torch_moments
 from ddiloco.loop.buffers import Kind, Summary
 from ddiloco.loop.leaves import Moment
-from ddiloco.loop.torch_moments import find_moment, is_plain
+from ddiloco.loop.torch_moments import is_plain
 
 _VALUES_MAX = 64  # of a fingerprint
 _Fingerprint = tuple[tuple[int, ...], bytes]
@@ -59,14 +64,15 @@ class _Master(NamedTuple):
 
 
 class OptimizerCopies:
-  """Knows the copies of each weight."""
+  """Knows the copies of each weight, and the sizes of its gradients."""
 
   def __init__(self, weights: Mapping[str, Weight]) -> None:
     """Takes the weights by their paths, which may change later."""
     self._weights = weights
-    # In the order of their first steps.
-    self._optimizers = weakref.WeakKeyDictionary[Optimizer, None]()
-    self._hook: torch.utils.hooks.RemovableHandle | None = None
+    # In the order of their first steps, with the number of their steps.
+    self._optimizers = weakref.WeakKeyDictionary[Optimizer, int]()
+    self._hooks: list[torch.utils.hooks.RemovableHandle] = []
+    self._moments: dict[str, Moment | None] = {}
     self._is_due = False  # whether a new optimizer may have masters
     self._masters: dict[str, _Master] = {}
     self._unsure: list[_Master] = []  # of weights that are equal
@@ -79,18 +85,27 @@ class OptimizerCopies:
 
   def watch(self) -> None:
     """Begins to notice optimizers."""
-    note = weakref.WeakMethod(self._note)
+    reference = weakref.ref(self)
 
-    def hook(optimizer: Optimizer, *_: object) -> None:
-      if not torch.compiler.is_compiling() and (method := note()):
-        method(optimizer)
+    def hook(
+      is_after: bool, optimizer: Optimizer, args: Any, kwargs: Any
+    ) -> None:
+      if torch.compiler.is_compiling() or (own := reference()) is None:
+        return
+      own.note(optimizer)
+      # A closure computes the gradients within the step.
+      if is_after == any(map(callable, (*args[1:], *kwargs.values()))):
+        own.measure(optimizer)
 
-    self._hook = register_optimizer_step_pre_hook(hook)
+    self._hooks = [
+      register_optimizer_step_pre_hook(functools.partial(hook, False)),
+      register_optimizer_step_post_hook(functools.partial(hook, True)),
+    ]
 
   def stop_watching(self) -> None:
-    """Removes the hook. The copies that are known still follow each write."""
-    if self._hook is not None:
-      self._hook.remove()
+    """Removes the hooks. The copies that are known still follow each write."""
+    for hook in self._hooks:
+      hook.remove()
     self._owed = {}
 
   def list_copies(self, path: str) -> list[torch.Tensor]:
@@ -105,17 +120,27 @@ class OptimizerCopies:
     return list({id(x): x for x in fitting}.values())
 
   def find_moment(self, path: str) -> Moment | None:
-    """Returns a weight's moment, from the newest optimizer that has one."""
-    master = self._masters.get(path)
-    stepped = master.stepped if master else self._weights[path].tensor
-    moments = (find_moment(x, stepped) for x in list(self._optimizers)[::-1])
-    return next(filter(None, moments), None)
+    """Returns what is known of a weight's squared gradients."""
+    return self._moments.get(path)
 
-  def _note(self, optimizer: Optimizer) -> None:
-    """Runs before each step of each optimizer."""
+  def measure(self, optimizer: Optimizer) -> None:
+    """Counts an optimizer's step, and measures its gradients if that is due."""
+    step = self._optimizers[optimizer]
+    self._optimizers[optimizer] += 1
+    if not torch_moments.is_measured(optimizer, step):
+      return
+    own = {id(x) for group in optimizer.param_groups for x in group["params"]}
+    for path, weight in list(self._weights.items()):
+      master = self._masters.get(path)
+      if id(stepped := master.stepped if master else weight.tensor) in own:
+        moment = torch_moments.add(self._moments.get(path), stepped.grad)
+        self._moments[path] = moment
+
+  def note(self, optimizer: Optimizer) -> None:
+    """Prepares for the first step of an optimizer."""
     if optimizer in self._optimizers:
       return
-    self._optimizers[optimizer] = None
+    self._optimizers[optimizer] = 0
     self._is_due = True
     moved = {k: x.tensor for k, x in self._weights.items() if x.is_moved}
     if not moved:
@@ -238,26 +263,13 @@ def _make_fingerprint(tensor: torch.Tensor, dtype: torch.dtype) -> _Fingerprint:
 
 
 _ROW_WORDS = 4099  # a prime, so that it shares no period with a tensor's rows
-_OF_NUMPY = (
-  torch.bool,
-  torch.uint8,
-  torch.int8,
-  torch.int16,
-  torch.int32,
-  torch.int64,
-  torch.float16,
-  torch.float32,
-  torch.float64,
-  torch.complex64,
-  torch.complex128,
-)
 
 
 class TorchBuffer:
-  """The `Buffer` of a tensor."""
+  """The `Buffer` of a tensor, or of a part of one that has the type `whole`."""
 
-  def __init__(self, tensor: torch.Tensor, kind: Kind) -> None:
-    self._tensor, self.kind = tensor, kind
+  def __init__(self, tensor: torch.Tensor, kind: Kind, whole: str = "") -> None:
+    self._tensor, self.kind, self._whole = tensor, kind, whole
 
   def _view_bytes(self) -> torch.Tensor:
     flat = self._tensor.detach().resolve_conj().reshape(-1)
@@ -278,7 +290,10 @@ class TorchBuffer:
     """See `Buffer`."""
     checksum = xxhash.xxh32_intdigest(self._view_bytes().cpu().numpy())
     dtype = str(self._tensor.dtype).removeprefix("torch.")
-    return buffers.summarize(checksum, self._read(copy=False), dtype)
+    values = self._read(copy=False)
+    if self._whole:  # Rounding may change a few of a quantized tensor's codes.
+      values, dtype = values.astype("f"), f"{dtype} in {self._whole}"
+    return buffers.summarize(checksum, values, dtype)
 
   def read(self) -> np.ndarray:
     """See `Buffer`."""
@@ -286,10 +301,9 @@ class TorchBuffer:
 
   def _read(self, *, copy: bool) -> np.ndarray:
     values = self._tensor.detach().resolve_conj().to("cpu", copy=copy)
-    if values.dtype not in _OF_NUMPY:
-      is_float = values.dtype.is_floating_point
-      values = values.to(torch.float32 if is_float else torch.int64)
-    return np.asarray(values.numpy())
+    with contextlib.suppress(TypeError):  # NumPy lacks bfloat16 and FP8.
+      return np.asarray(values.numpy())
+    return np.asarray(values.float().numpy())
 
   def write(self, values: np.ndarray) -> None:
     """See `Buffer`."""
@@ -333,31 +347,47 @@ def list_buffers(
   It avoids `state_dict`, whose hooks may do anything. Sparse tensors and those
   that are offloaded to a disk are left out.
   """
-  devices = {x.data_ptr(): str(x.device) for x in merged}
+  parts = (x for whole in merged for x in _list_parts("", whole).values())
+  devices = {x.data_ptr(): str(x.device) for x in parts}
   found: dict[str, buffers.Buffer] = {}
+
+  def add(name: str, whole: torch.Tensor, kind: Kind) -> None:
+    dtype = str(whole.dtype) if _is_wrapper(whole) else ""
+    for path, x in _list_parts(make_path(name), whole).items():
+      if not x.numel() or x.data_ptr() not in devices:
+        found[path] = TorchBuffer(x, kind, dtype)
+
   for name, x in module.named_parameters():
-    if _is_dense(x) and x.data_ptr() not in devices:
-      found[make_path(name)] = TorchBuffer(x, Kind.PARAMETER)
+    add(name, x, Kind.PARAMETER)
   seen = set()
   for prefix, owner in module.named_modules():
-    for name, tensor in owner._buffers.items():  # noqa: SLF001
-      path = make_path(f"{prefix}.{name}" if prefix else name)
-      is_saved = name not in getattr(owner, "_non_persistent_buffers_set", ())
-      if tensor is None:
-        if is_saved:
-          device = next(iter(devices.values()), "cpu")
-          found[path] = _UnsetBuffer(owner, name, device)
-      elif _is_dense(tensor) and id(tensor) not in seen:
+    for key, tensor in owner._buffers.items():  # noqa: SLF001
+      name = f"{prefix}.{key}" if prefix else key
+      is_saved = key not in getattr(owner, "_non_persistent_buffers_set", ())
+      if tensor is None and is_saved:
+        device = next(iter(devices.values()), "cpu")
+        found[make_path(name)] = _UnsetBuffer(owner, key, device)
+      elif tensor is not None and id(tensor) not in seen:
         seen.add(id(tensor))
-        if not tensor.numel() or tensor.data_ptr() not in devices:
-          kind = Kind.SAVED if is_saved else Kind.CACHE
-          found[path] = TorchBuffer(tensor, kind)
+        add(name, tensor, Kind.SAVED if is_saved else Kind.CACHE)
   return found
 
 
-def _is_dense(tensor: torch.Tensor) -> bool:
-  """Whether a tensor has plain values in memory."""
-  if torch.nn.parameter.is_lazy(tensor) or tensor.layout != torch.strided:
-    return False
+def _list_parts(path: str, tensor: Any) -> dict[str, torch.Tensor]:
+  """Returns the plain tensors that hold a tensor's values, by their paths."""
+  if not isinstance(tensor, torch.Tensor) or torch.nn.parameter.is_lazy(tensor):
+    return {}
+  if _is_wrapper(tensor):  # such as a quantized weight's codes and scales
+    found: dict[str, torch.Tensor] = {}
+    for name in getattr(tensor, "__tensor_flatten__", lambda: [()])()[0]:
+      found |= _list_parts(f"{path}/{name}", getattr(tensor, name))
+    return {} if type(tensor).__name__ == "DTensor" else found  # only a shard
   is_special = tensor.is_meta or tensor.is_quantized or tensor.is_nested
-  return not is_special and type(tensor.data) is torch.Tensor
+  if is_special or tensor.layout != torch.strided:
+    return {}
+  is_own = type(tensor.data) is torch.Tensor
+  return {path: tensor if is_own else tensor.as_subclass(torch.Tensor)}
+
+
+def _is_wrapper(tensor: torch.Tensor) -> bool:
+  return type(tensor).__torch_dispatch__ is not torch.Tensor.__torch_dispatch__

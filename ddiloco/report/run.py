@@ -156,7 +156,7 @@ def load_with(exchange: Exchange, workdir: pathlib.Path, read: _Read) -> Run:
     sessions[-1].status = status
   try:
     newest = workdir_lib.read_config(workdir)
-  except (ConfigError, OSError):  # roles may have been started by hand
+  except ConfigError, OSError:  # roles may have been started by hand
     newest = config
   if status is not Status.COMPLETED and peers.is_running(
     exchange, workdir, sessions, newest.live.dead_after_s

@@ -134,7 +134,7 @@ def read_lines(path: pathlib.Path, warnings: list[str]) -> list[dict[str, Any]]:
       continue
     try:
       value = json.loads(line, parse_float=_finite, parse_constant=_finite)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
       value = None
     if isinstance(value, dict) and type(value.get("unix_ns")) is int:
       lines.append(value)

@@ -194,7 +194,7 @@ class Place:
     if self._file is None:
       try:
         file = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY)
-      except (FileNotFoundError, PermissionError):
+      except FileNotFoundError, PermissionError:
         return False  # the driver says more about it
       # An open file keeps the number of the directory from being reused. Two
       # threads may open one each: that is the same directory.

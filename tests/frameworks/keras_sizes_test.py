@@ -33,7 +33,7 @@ def make_model(keras):
     ("SGD", None),
   ],
 )
-def test_each_optimizer_gives_its_moments(keras, name, kind):
+def test_each_optimizer_gives_its_moments(keras, name, kind, caplog):
   variables = frameworks.name_variables(make_model(keras).trainable_variables)
   options = {"momentum": 0.9} if name == "SGD" else {}
   inner = getattr(keras.optimizers, name)(**options)
@@ -41,12 +41,26 @@ def test_each_optimizer_gives_its_moments(keras, name, kind):
   optimizer.build(list(variables.values()))
   adapter = importlib.import_module("ddiloco.keras")
   state = adapter._read_moments(optimizer, variables)
+  adapter._check_moments(optimizer, state)
+  assert not caplog.messages
   specs = [TensorSpec(k, x.shape, "float32") for k, x in variables.items()]
   found = find_squares(state, specs)
   assert all(found) if kind else not any(found)
   if kind:
     path, _ = list(named_leaves(state))[found[0].leaves[0]]
     assert found[0].kind is kind and path.endswith(specs[0].path)
+
+
+def test_an_unknown_optimizer_gets_one_warning(keras, tmp_path, caplog):
+  class Signs(keras.optimizers.Optimizer):
+    def update_step(self, gradient, variable, learning_rate):
+      self.assign_sub(variable, learning_rate * keras.ops.sign(gradient))
+
+  model, x = make_model(keras), np.ones((16, 16), "f4")
+  model.compile(Signs(0.01), "mse")
+  callback = ddiloco.keras.Callback(tmp_path, **sent_sizes.SETTINGS)
+  model.fit(x, x, 4, 1, 0, [callback])
+  assert caplog.text.count("the moments of Signs are not known") == 1
 
 
 def test_fit_sends_its_sizes(keras, tmp_path, monkeypatch):

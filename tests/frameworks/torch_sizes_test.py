@@ -1,13 +1,20 @@
-"""A PyTorch loop's updates carry the sizes of its optimizer's moments."""
+"""A PyTorch loop's updates carry the sizes of its gradients."""
 
 import importlib
+import json
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 
+import numpy as np
 import pytest
 
 import ddiloco
+from ddiloco.algo import importance
 from ddiloco.algo.fragments import make_layout
 from ddiloco.loop import gradient_sizes
 from tests.frameworks.common import pause
+from tests.live import processes
 from tests.loop import sent_sizes
 from tests.loop.gradient_sizes_test import ADAPTIVE
 from tests.loop.sent_sizes import SETTINGS, has_sizes
@@ -15,21 +22,38 @@ from tests.loop.sent_sizes import SETTINGS, has_sizes
 torch = pytest.importorskip("torch")
 transformers = importlib.import_module("transformers")
 pytorch = importlib.import_module("ddiloco.loop.pytorch")
+torch_moments = importlib.import_module("ddiloco.loop.torch_moments")
 optim = torch.optim
 pytestmark = pytest.mark.torch
+ZERO = "tests.frameworks.zero_loop"
 SHAPES = {"matrix": (24, 6), "stack": (3, 4, 5), "vector": (7,), "scalar": ()}
 
 
-class Lion(optim.Optimizer):
-  """Keeps its last gradients, converted, under a key."""
+class Quantized(optim.Optimizer):
+  """RMSprop, whose state has bytes under names of its own."""
 
-  def __init__(self, weights, key="exp_avg", convert=torch.clone):
-    super().__init__(weights, {})
-    self.key, self.convert = key, convert
+  def __init__(self, weights, lr=0.02):
+    super().__init__(weights, {"lr": lr})
 
+  @torch.no_grad()
   def step(self):
     for x in self.param_groups[0]["params"]:
-      self.state[x][self.key] = self.convert(x.grad)
+      state = self.state[x]
+      size = 2.0 ** (state["codes"] / 4) if state else x.grad.abs()
+      size = (0.8 * size**2 + 0.2 * x.grad**2).sqrt() + 1e-9
+      state["codes"] = (4 * size.log2()).round().to(torch.int8)
+      x -= self.param_groups[0]["lr"] * x.grad.div_(size)
+
+
+class Wrapper(optim.Optimizer):
+  """Steps only the first weight, as a rank of ZeRO steps its part."""
+
+  def __init__(self, weights, kind):
+    super().__init__(weights, {})
+    self.inner = kind(weights[:1])
+
+  def step(self):
+    self.inner.step()
 
 
 def make_weights(dtype=torch.float32):
@@ -45,7 +69,7 @@ def make_weights(dtype=torch.float32):
   return weights
 
 
-def measure(weights, step):
+def measure(weights, step, steps=1):
   """Returns the layout, and each fragment's sizes after a step."""
   model = pytorch.TorchModel(weights)
   leaves = model.list_leaves(weights)
@@ -56,16 +80,18 @@ def measure(weights, step):
   model.watch(is_new=True)
   try:
     assert sizes.measure(0, tensors) is None
-    step()
-    model.finish_step(None)
+    for _ in range(steps):
+      step()
+      model.finish_step(None)
   finally:
     model.stop_watching()
   return layout, [sizes.measure(p, tensors) for p in range(3)]
 
 
-def check(weights, step, paths=SHAPES):
-  squares = {path: weights[path].grad.float().square() for path in paths}
-  layout, vectors = measure(weights, step)
+def check(weights, step, paths=SHAPES, times=1.0, steps=1):
+  grads = {path: weights[path].grad.to_dense().float() for path in paths}
+  squares = {path: times * x.square() for path, x in grads.items()}
+  layout, vectors = measure(weights, step, steps)
   assert any(x.axis is not None for x in layout.pieces(0))
   for p, vector in enumerate(vectors):
     assert has_sizes(layout, p, vector, squares)
@@ -74,13 +100,11 @@ def check(weights, step, paths=SHAPES):
 @pytest.mark.parametrize(
   "make",
   [
-    lambda x: optim.AdamW(x, betas=(0.9, 0.0)),
-    lambda x: optim.Adamax(x),
-    lambda x: optim.RMSprop(x, alpha=0.0, momentum=0.9),
-    lambda x: optim.Adagrad(x),
-    lambda x: optim.Adafactor(x),
-    lambda x: transformers.Adafactor(x, beta1=0.9),
-    Lion,
+    optim.AdamW,
+    optim.Adafactor,
+    optim.Rprop,
+    transformers.Adafactor,
+    Quantized,
   ],
 )
 def test_each_optimizer_gives_its_squares(make):
@@ -88,26 +112,65 @@ def test_each_optimizer_gives_its_squares(make):
   check(weights, make(list(weights.values())).step)
 
 
-def test_muon_beside_adam_and_a_weight_without_state():
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+def test_narrow_gradients_do_not_overflow(dtype):
+  weights = make_weights(dtype)
+  for x in weights.values():
+    x.grad *= 4096  # as a GradScaler does
+  check(weights, optim.Adam(weights.values()).step)
+
+
+def test_muon_beside_adam_and_a_weight_without_an_optimizer():
   weights = make_weights()
-  muon = optim.Muon([weights["matrix"]], momentum=0.0)
-  adam = optim.Adam([weights["stack"], weights["vector"]], betas=(0.9, 0.0))
+  muon = optim.Muon([weights["matrix"]])
+  adam = optim.Adam([weights["stack"], weights["vector"]])
   paths = "matrix", "stack", "vector"
   check(weights, lambda: (muon.step(), adam.step()), paths)
 
 
-def test_the_newest_optimizer_counts_and_a_tied_weight_once():
+def test_a_tied_weight_counts_once_and_a_sparse_gradient_counts():
   weights = make_weights()
-  old = optim.Adam(weights.values(), betas=(0.9, 0.99))
-  new = optim.Adam(weights.values(), betas=(0.9, 0.0))
+  for x in weights["matrix"], weights["stack"], weights["vector"]:
+    x.grad = x.grad.to_sparse()
+  sparse = optim.SparseAdam([x for x in weights.values() if x.ndim])
   tied = weights | {"with_tie": weights["matrix"]}
-  check(tied, lambda: (old.step(), new.step()))
+  check(tied, sparse.step, ("matrix", "stack", "vector"))
 
 
-def test_the_state_of_master_weights_belongs_to_their_weights():
+@pytest.mark.parametrize("by_keyword", [False, True])
+def test_the_gradients_of_a_closure_are_measured(by_keyword):
+  weights = make_weights()
+  adam, grads = optim.Adam(weights.values()), [x.grad for x in weights.values()]
+
+  def closure():
+    for x, grad in zip(weights.values(), grads, strict=True):
+      x.grad = grad
+
+  def step():
+    adam.zero_grad()
+    adam.step(closure=closure) if by_keyword else adam.step(closure)
+    adam.zero_grad()
+
+  check(weights, step)
+
+
+def test_a_step_that_overflows_leaves_the_sizes_finite():
+  weights = make_weights()
+  adam = optim.Adam(weights.values(), fused=True)
+
+  def step():
+    adam.step()
+    for x in weights.values():
+      x.grad.fill_(torch.inf)
+    adam.step()
+
+  check(weights, step, times=torch_moments._DECAY)
+
+
+def test_the_gradients_of_master_weights_belong_to_their_weights():
   weights = make_weights(torch.bfloat16)
   pairs = [(x, x.detach().float()) for x in weights.values()]
-  adam = optim.Adam([master for _, master in pairs], betas=(0.9, 0.0))
+  adam = optim.Adam([master for _, master in pairs])
 
   def step():
     for x, master in pairs:
@@ -116,35 +179,80 @@ def test_the_state_of_master_weights_belongs_to_their_weights():
     for x, master in pairs:
       x.data.copy_(master)
 
-  check(weights, step)
+  check(weights, step, steps=2)  # The first one shows which they are.
+
+
+def test_a_wrapper_gives_the_sizes_of_all_weights_unless_it_wraps_sgd():
+  weights = make_weights()
+  adam = Wrapper(list(weights.values()), optim.Adam)
+  assert all((x >= 0).all() for x in measure(weights, adam.step)[1])
+  sgd = Wrapper(list(weights.values()), optim.SGD)
+  assert measure(weights, sgd.step)[1] == [None] * 3
+
+
+@pytest.mark.parametrize("kind", [optim.SGD, optim.ASGD])
+def test_sgd_gives_nothing(kind):
+  weights = make_weights()
+  assert measure(weights, kind(weights.values()).step)[1] == [None] * 3
+
+
+@pytest.mark.parametrize("period", range(1, 17))
+def test_an_eighth_of_the_steps_of_each_alternating_task_is_measured(period):
+  adam = optim.Adam(make_weights().values())
+  steps = range(100, 100 + 400 * period)
+  measured = np.array([torch_moments.is_measured(adam, x) for x in steps])
+  shares = measured.reshape(-1, period).mean(0)
+  np.testing.assert_allclose(shares, 1 / 8, atol=0.02)
 
 
 @pytest.mark.parametrize(
-  "make",
+  "shape, index",
   [
-    lambda x: optim.SGD(x, momentum=0.9),
-    lambda x: Lion(x, "exp_avg_sq", lambda g: g.to(torch.uint8)),
-    lambda x: Lion(x, "exp_avg_sq", lambda g: g.to(torch.float8_e4m3fn)),
-    lambda x: Lion(x, "exp_avg_sq", lambda g: g.new_ones(2)),
-    lambda x: Lion(x, "exp_avg_sq", lambda g: [g]),
+    ((6, 5, 4), np.s_[:, :1]),
+    ((6, 5, 4), np.s_[:, :, 1:3]),
+    ((24, 6), np.s_[3:5,]),
+    ((24, 6), np.s_[:, 2:3]),
+    ((9,), np.s_[2:6,]),
+    ((2100, 8, 64), np.s_[:30,]),  # Only a large tensor's rows span two axes.
   ],
 )
-def test_sgd_and_quantized_or_projected_state_give_nothing(make):
-  weights = make_weights()
-  assert measure(weights, make(weights.values()).step)[1] == [None] * 3
+def test_a_piece_has_its_part_of_the_sizes(shape, index):
+  grad = torch.ones(shape)
+  for axis, n in enumerate(shape):
+    grad *= torch.rand(n).reshape(n, *[1] * (len(shape) - axis - 1)) + 0.1
+  found = torch_moments.measure(torch_moments.add(None, grad), shape, index)
+  expected = importance.measure(grad.square().numpy()[index])
+  for one, other in zip(found, expected, strict=True):
+    np.testing.assert_allclose(
+      *map(np.float32, (one, other)), 0.02, strict=True
+    )
 
 
-def copy_squares(model, optimizer):
-  return {
-    name.replace(".", "/"): optimizer.state[x]["exp_avg_sq"].clone()
-    for name, x in model.named_parameters()
-  }
+class History(list):
+  """The average of a module's squared gradients, after each step."""
+
+  def __init__(self, model):
+    self.model, self.sums = model, {}
+
+  def note(self, optimizer):
+    if torch_moments.is_measured(optimizer, len(self)):
+      for name, x in self.model.named_parameters():
+        path = name.replace(".", "/")
+        old = self.sums.get(path, 0) * torch_moments._DECAY
+        self.sums[path] = old + x.grad.square()
+    self.append({path: factor(x) for path, x in self.sums.items()})
+
+
+def factor(squares):
+  if squares.ndim < 2:
+    return squares
+  return squares.sum(1, True) * squares.sum(0, True) / squares.sum()
 
 
 @pytest.mark.live
 def test_a_loop_sends_its_sizes_without_a_new_line(tmp_path, monkeypatch):
-  updates, history = sent_sizes.Updates(monkeypatch), []
-  model = torch.nn.Linear(16, 8)
+  updates, model = sent_sizes.Updates(monkeypatch), torch.nn.Linear(16, 8)
+  history = History(model)
   adam = optim.Adam(model.parameters(), betas=(0.9, 0.5))
   with ddiloco.join(tmp_path, model, learner=0, **SETTINGS) as island:
     with pytest.raises(TypeError, match="PyTorch optimizer is found without"):
@@ -153,8 +261,8 @@ def test_a_loop_sends_its_sizes_without_a_new_line(tmp_path, monkeypatch):
       pause()
       model(torch.randn(4, 16)).square().mean().backward()
       adam.step()
+      history.note(adam)
       adam.zero_grad()
-      history.append(copy_squares(model, adam))
       island.step(model, 1)
   updates.check(history)
 
@@ -163,15 +271,13 @@ def test_a_loop_sends_its_sizes_without_a_new_line(tmp_path, monkeypatch):
 @pytest.mark.filterwarnings("ignore")
 def test_a_trainer_of_transformers_sends_its_sizes(tmp_path, monkeypatch):
   trainers = importlib.import_module("tests.frameworks.trainers")
-  updates, history = sent_sizes.Updates(monkeypatch), []
-
-  def note(*_):
-    history.append(copy_squares(trainer.model, trainer.optimizer))
-
-  stop = {"rounds": 32}
+  updates, stop = sent_sizes.Updates(monkeypatch), {"rounds": 32}
   ours = ddiloco.transformers.Callback(tmp_path, stop=stop, **SETTINGS)
-  callbacks = [trainers.on("step_end", note), ours]
-  trainer = trainers.make_trainer(tmp_path, callbacks, max_steps=1000)
+  note = trainers.on(
+    "optimizer_step", lambda *_: history.note(trainer.optimizer)
+  )
+  trainer = trainers.make_trainer(tmp_path, [note, ours], max_steps=1000)
+  history = History(trainer.model)
   trainer.train()
   updates.check(history)
 
@@ -180,7 +286,7 @@ def test_a_trainer_of_transformers_sends_its_sizes(tmp_path, monkeypatch):
 @pytest.mark.filterwarnings("ignore")
 def test_a_module_of_lightning_sends_its_sizes(tmp_path, monkeypatch):
   lightning = importlib.import_module("lightning")
-  updates, history = sent_sizes.Updates(monkeypatch), []
+  updates = sent_sizes.Updates(monkeypatch)
 
   class Module(lightning.LightningModule):
     def training_step(self, batch):
@@ -194,13 +300,55 @@ def test_a_module_of_lightning_sends_its_sizes(tmp_path, monkeypatch):
       self.island = ddiloco.join(tmp_path, self, learner=0, **SETTINGS)
 
     def on_train_batch_end(self, *_):
-      history.append(copy_squares(self, self.optimizers().optimizer))
+      history.note(self.optimizers().optimizer)
       self.island.step(self, 1)
       self.trainer.should_stop = self.island.round >= 32
 
   module = Module()
-  module.net = torch.nn.Linear(16, 8)
+  module.net, history = torch.nn.Linear(16, 8), History(module)
   trainer = lightning.Trainer(accelerator="cpu", max_epochs=-1, barebones=True)
   trainer.fit(module, torch.utils.data.DataLoader(torch.randn(400, 16), 4))
   module.island.close()
   updates.check(history)
+
+
+@pytest.mark.live
+@pytest.mark.slow
+def test_unlike_data_is_learned_whatever_the_state_is_called(tmp_path):
+  """Each learner needs one half, and pulls the other half the wrong way."""
+  half = (torch.arange(32) < 16)[:, None]
+  gate = threading.Barrier(2, timeout=processes.DEADLINE_S)
+  sync = {"num_fragments": 1, "interval_steps": 4}
+
+  def train(m):
+    model = torch.nn.ParameterDict({"w": torch.zeros(32, 32)})
+    optimizer, random = Quantized([model.w]), torch.Generator().manual_seed(m)
+    need = torch.where(half == (m == 0), 1.0, 1e-3)
+    with ddiloco.join(tmp_path, model, learner=m, syncer=not m, sync=sync) as x:
+      for _ in range(150):
+        gate.wait()
+        target = 1 - 2 * m + 0.3 * torch.randn(32, 32, generator=random)
+        (need * (model.w - target) ** 2).mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        x.step(model, 1)
+        time.sleep(0.05)
+    x.final_params()
+    return (model.w - torch.where(half, 1.0, -1.0)).square().mean().item()
+
+  with ThreadPoolExecutor(2) as pool:
+    errors = list(pool.map(train, (0, 1)))
+  assert max(errors) < 0.6, "It stays near 1 without sizes."
+
+
+@pytest.mark.live
+@pytest.mark.slow
+def test_the_first_rank_of_zero_has_the_sizes_of_every_weight(tmp_path):
+  with processes.commands_in(tmp_path) as commands:
+    ranks = [
+      commands.start(ZERO, tmp_path, rank, workdir=tmp_path) for rank in (0, 1)
+    ]
+    for rank in ranks:
+      assert rank.finish() == 0, rank.explain()
+  has_state, has_sizes = json.loads((tmp_path / "first.json").read_text())
+  assert (has_state, has_sizes) == (2, 4)

@@ -112,9 +112,24 @@ def test_a_sharded_state_gives_sizes():
   check_state(draw(0), {"nu": sharded}, squares)
 
 
-@pytest.mark.parametrize("momentum", [None, 0.9])
-def test_sgd_gives_nothing_and_gets_no_warning(momentum, caplog):
-  opt_state = optax.sgd(0.1, momentum).init(draw(0))
+SGD = optax.sgd(0.1, 0.9)
+
+
+def split(for_w, for_b):
+  return optax.partition({"w": for_w, "b": for_b}, {"w": "w", "b": "b"})
+
+
+@pytest.mark.parametrize(
+  "optimizer",
+  [
+    optax.sgd(0.1),
+    SGD,
+    optax.MultiSteps(SGD, 2),
+    optax.chain(optax.add_noise(0.1, 0.5, 0), SGD, optax.ema(0.9)),
+  ],
+)
+def test_sgd_gives_nothing_and_gets_no_warning(optimizer, caplog):
+  opt_state = optimizer.init(draw(0))
   gradient_sizes.check_state(opt_state, draw(0))
   _, sizes = make_sizes(draw(0))
   with sizes.lend(opt_state):
@@ -129,6 +144,24 @@ def test_the_state_of_another_model_gets_one_warning(caplog):
       assert sizes.measure(0, ()) is None
   (message,) = caplog.messages
   assert "no moments with the paths and shapes of params" in message
+
+
+@pytest.mark.parametrize(
+  "optimizer, named",
+  [
+    (optax.flatten(ADAM), "'b', 'w'"),
+    (split(optax.sm3(0.1), ADAM), "'w'"),
+    (split(ADAM, optax.novograd(0.1)), "'b'"),
+    (split(ADAM, SGD), None),
+    (split(ADAM, optax.set_to_zero()), None),
+    (optax.contrib.muon(0.1), None),
+  ],
+)
+def test_each_tensor_with_unknown_moments_is_named(optimizer, named, caplog):
+  _, sizes = make_sizes(draw(0))
+  with sizes.lend(optimizer.init(draw(0))):
+    warned = [f"for {named}. " in x for x in caplog.messages]
+  assert warned == ([True] if named else [])
 
 
 def test_a_wrong_argument_is_named():

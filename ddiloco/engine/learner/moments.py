@@ -74,10 +74,6 @@ class SizeMeter:
     self._plans: list[_Plan | None] = []
     self._has_failed = False
 
-  def finds(self, state: object) -> bool:
-    """Whether the state has the squares of any exchanged parameter."""
-    return bool(self.list_programs(state))
-
   def measure(self, state: object, p: int) -> jax.Array | None:
     """Dispatches fragment p's sizes; None if the state does not tell them."""
     if not self._has_failed:

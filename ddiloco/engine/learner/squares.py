@@ -11,6 +11,7 @@ Plain SGD has none either: its updates already have their gradients' sizes.
 
 import collections
 import enum
+import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
@@ -52,6 +53,9 @@ _FIELDS: Mapping[str, tuple[Kind, Collection[str]]] = {
 }
 # Beside these fields, the name means something else.
 _UNLESS = {"nu": "hessian_fn_state", "v": "n", "mu": "nu"}
+# What SGD may have in Optax. It needs no squares.
+_NO_MOMENTS = frozenset(("trace", "acc_grads", "ema", "count", "hyperparams"))
+_RANDOM_KEY_SIZE_MAX = 4
 _BOXES = ("value", ".value", "raw_value")  # Flax's keys of a boxed array
 
 
@@ -76,6 +80,22 @@ def find_squares(
         scores[tensor, moment.squares] = _score(moment, index.paths[tensor])
   found = dict(_choose_best(scores))
   return [found.get(tensor) for tensor in range(len(tensors))]
+
+
+def list_unread(state: object, tensors: Sequence[TensorSpec]) -> list[str]:
+  """Names the tensors without squares, if an unknown optimizer may have them.
+
+  That is so if the state has arrays outside the optimizers that gave squares.
+  """
+  found, leaves = find_squares(state, tensors), jax.tree.leaves_with_path(state)
+  paths, used = [_split(tensor_path(x)) for x, _ in leaves], set(found)
+  owners = {x.owner[:-1] for x in _list_moments(paths) if x.squares in used}
+  for path, (_, leaf) in zip(paths, leaves, strict=True):
+    is_array = math.prod(getattr(leaf, "shape", ())) > _RANDOM_KEY_SIZE_MAX
+    is_read = any(path[:depth] in owners for depth in range(len(path)))
+    if is_array and not is_read and _NO_MOMENTS.isdisjoint(path):
+      return [x.path for x, own in zip(tensors, found, strict=True) if not own]
+  return []
 
 
 def find_factored_axes(shape: Shape) -> tuple[int, int]:

@@ -274,7 +274,7 @@ class Island:
           process, host = greeting.process, greeting.host
           if not hmac.compare_digest(greeting.secret.encode(), secret.encode()):
             continue  # a stranger
-        except (OSError, ValueError):
+        except OSError, ValueError:
           continue  # a stranger too
         # Of each, the script's link comes first.
         links = self.arrays if process in self._script else self._script

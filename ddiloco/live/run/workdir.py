@@ -66,7 +66,7 @@ def _read_url(workdir: pathlib.Path) -> str:
   folders.refuse_foreign(workdir, [folders.EXCHANGE_URL])
   try:
     text = (workdir / folders.EXCHANGE_URL).read_bytes()
-  except (FileNotFoundError, NotADirectoryError):
+  except FileNotFoundError, NotADirectoryError:
     return ""
   return os.fsdecode(text).removesuffix("\n")
 
@@ -186,7 +186,7 @@ def _read_reported_id(workdir: pathlib.Path) -> str | None:
     return None
   try:
     return json.loads(path.read_bytes())["run_id"]
-  except (OSError, ValueError, KeyError, TypeError):
+  except OSError, ValueError, KeyError, TypeError:
     return None
 
 
@@ -200,7 +200,7 @@ def _stays_on_amazon(workdir: pathlib.Path, url: str) -> bool:
     its_format = stored.get("format", 0)
     is_earlier = "config" in stored and its_format < _CONFIGURED_SERVER_SINCE
     return is_earlier and bool(aws.find_server(url).setting)
-  except (OSError, ValueError, AttributeError, TypeError):
+  except OSError, ValueError, AttributeError, TypeError:
     return False  # Whoever uses the file or the URL names its fault.
 
 

@@ -101,7 +101,7 @@ def test_other_states_give_nothing(state):
   if hasattr(state, "init"):
     state = jax.eval_shape(state.init, PARAMS)
   meter = SizeMeter(LAYOUT)
-  assert not meter.finds(state)
+  assert not meter.list_programs(state)
   assert meter.measure(state, 0) is None
 
 
