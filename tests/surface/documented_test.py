@@ -100,8 +100,7 @@ def test_lost_settings_are_noticed():
 @pytest.mark.slow
 @pytest.mark.torch
 @pytest.mark.parametrize("name", DOCUMENTED["callbacks"])
-def test_callbacks(name, monkeypatch):
-  monkeypatch.setenv("KERAS_BACKEND", "jax")
+def test_callbacks(name):
   pytest.importorskip("torch")
   callback = pkgutil.resolve_name(name)
   assert accepts(callback, DOCUMENTED["callbacks"][name].split()), ADVICE
