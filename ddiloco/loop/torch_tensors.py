@@ -78,11 +78,6 @@ class OptimizerCopies:
     self._unsure: list[_Master] = []  # of weights that are equal
     self._owed: dict[str, torch.Tensor] = {}  # from before a stale master
 
-  @property
-  def has_masters(self) -> bool:
-    """Whether any weight has a master."""
-    return bool(self._masters)
-
   def watch(self) -> None:
     """Begins to notice optimizers."""
     reference = weakref.ref(self)
