@@ -129,17 +129,25 @@ def test_a_loop_may_be_killed_at_any_point_of_leaving(tmp_path, fatal):
   assert (final["count"] > 0.9 * loop.load_merge(run)["count"]).all()
 
 
-def test_a_refused_last_step_is_not_in_the_final_model(tmp_path):
+STRICT = {"outlier_factor": 20, "peer_factor": 3}
+
+
+@pytest.mark.parametrize(
+  "guard, size",
+  [({}, 1e6), pytest.param(STRICT, 100, marks=LONG)],
+  ids=["default", "strict"],
+)
+def test_a_refused_last_step_is_not_in_the_final_model(tmp_path, guard, size):
   """The faulty loop leaves last, so its weights are the newest."""
   run, rng = tmp_path / "run", np.random.default_rng(0)
-  sync = loop.SETTINGS["sync"] | {"interval_steps": 24}
+  sync = loop.SETTINGS["sync"] | {"interval_steps": 24} | guard
   with loop.join(run, 1, sync=sync) as faulty:
     with loop.join(run, 0, sync=sync, syncer=False) as sound:
       while min(sound.round, faulty.round) < 72:
         for island in sound, faulty:
           loop.train(island, lambda: True)
       stepped = loop.take_step(faulty.params, rng)
-      noise = 1e6 * rng.standard_normal(loop.SHAPE, "f")
+      noise = size * rng.standard_normal(loop.SHAPE, "f")
       stepped["weights"] = list(stepped["weights"] + noise)
       faulty.step(stepped, tokens=8)
       leaving = threading.Thread(target=sound.close)
