@@ -57,6 +57,13 @@ def is_constrained(params):
   return abs(weights).max() == BOUND and not weights[~MASK].any()
 
 
+def count_masks(workdir, learner):
+  """Returns the tensors for which a learner has stored a mask and a range."""
+  copy = workdir / "exchange" / f"{keys.CONSTRAINTS}{learner}-copy"
+  record = copy.read_bytes() if copy.exists() else b""
+  return len(re.findall(rb",-0\.5,0\.5,[1-9]", record))
+
+
 def load_merge(workdir):
   """Returns the newest commit's parameters, from a copy of the run."""
   copy = shutil.copytree(workdir / "exchange", workdir.parent / "merge")

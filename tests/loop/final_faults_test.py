@@ -11,12 +11,14 @@ import pytest
 
 import ddiloco
 from ddiloco.checks.chaos import s3
-from ddiloco.live.run import workdir as workdir_lib
+from ddiloco.live.run import final_model
 from ddiloco.protocol import keys
 from ddiloco.store.requests import RawObjects
 from tests.live import processes
+from tests.live.hosts.island_test import free_port
 from tests.live.processes import DEADLINE_S, newest_round, wait_for
 from tests.loop import constrained_loop as loop
+from tests.loop.constrained_loop import count_masks
 from tests.store import stores
 
 pytestmark = [pytest.mark.live, pytest.mark.soak]
@@ -26,15 +28,6 @@ LONG = pytest.mark.long
 def assert_equal(first, other):
   np.testing.assert_array_equal(first["count"], other["count"])
   np.testing.assert_array_equal(first["weights"], other["weights"])
-
-
-def count_masks(workdir, learner):
-  """Returns the tensors for which a learner has stored a mask and a range."""
-  url = workdir_lib.exchange_url(workdir, "")
-  with contextlib.closing(workdir_lib.open_exchange(url)) as exchange:
-    item = exchange.get(f"{keys.CONSTRAINTS}{learner}-copy")
-  head = item.value.split(b"\n")[1] if item else b""
-  return len(re.findall(rb",-0\.5,0\.5,[1-9]", head))
 
 
 @contextlib.contextmanager
@@ -91,6 +84,38 @@ def test_a_lone_loop_that_is_killed_leaves_its_constraints(tmp_path):
   copy.write_bytes(copy.read_bytes()[:-1] + b"?")
   with pytest.raises(ddiloco.DamagedRun, match="masks of learner 1.*delete"):
     ddiloco.load_params(run)
+
+
+@LONG
+def test_an_island_of_two_hosts_records_its_constraints(tmp_path):
+  run, where = tmp_path / "run", f"127.0.0.1:{free_port()}"
+  with processes.commands_in(tmp_path) as commands:
+    hosts = [
+      commands.start("tests.loop.constrained_hosts", run, where, i, workdir=run)
+      for i in range(2)
+    ]
+    for host in hosts:
+      assert host.finish() == 0, host.explain()
+  assert loop.is_constrained(ddiloco.load_params(run))
+  assert not loop.is_constrained(loop.load_merge(run))
+
+
+def test_a_run_that_has_ended_without_last_weights_gives_a_start_its_model(
+  tmp_path, monkeypatch
+):
+  def fail(*arguments):
+    raise InterruptedError
+
+  run, stop = tmp_path / "run", {"rounds": 120}
+  with monkeypatch.context() as patch, pytest.raises(InterruptedError):
+    patch.setattr(final_model, "store_weights", fail)
+    with loop.join(run, 0, stop=stop) as island:
+      loop.train(island, lambda: island.over)
+  final = ddiloco.load_params(run)
+  assert_is_the_constrained_merge(run, final)
+  with loop.join(run, 0, stop=stop) as island:
+    assert_equal(island.params, final)
+  assert_equal(island.params, final)
 
 
 @LONG
