@@ -2,6 +2,7 @@
 
 import dataclasses
 import itertools
+import logging
 from unittest import mock
 
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from ddiloco.config import from_dict
 from ddiloco.engine.learner.guard import LossProbe
 from ddiloco.engine.learner.step_checks import MergedStep
+from ddiloco.sim import world
 from experiments.studies import drawn_faults
 from experiments.studies._workloads import draws, faults
 from experiments.studies._workloads.draws import Workload
@@ -113,7 +115,10 @@ def make_pair(as_loop):
 
 
 @pytest.mark.slow
-def test_by_default_a_loop_with_wrong_steps_is_only_named(tmp_path, caplog):
+def test_by_default_a_loop_with_wrong_steps_is_only_named(
+  tmp_path, caplog, monkeypatch
+):
+  monkeypatch.setattr(world, "_SILENT", logging.getLogger("ddiloco"))
   case = Case(make_pair(as_loop=True), Fault("direction", 2.0, onset=100))
   _, summary = simulate(case, tmp_path, sync={})
   assert "refused:outlier" not in summary["tokens_lost"]

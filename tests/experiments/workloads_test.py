@@ -59,7 +59,7 @@ CASES = {
     growth_steps=48, has_idle_peer=True, slowdowns=TWO
   ),
 }
-# In each, one learner's updates are far above the usual size.
+# In each, the updates or the loss of a healthy learner jump.
 OUTSIZED = {
   "a drifting task": Workload(
     "drifting", data="one changes", drift_rounds=50, slowdowns=TWO
@@ -196,7 +196,8 @@ def test_loops_train_as_without_a_guard(case, tmp_path):
   assert summary["params_digest"] == unguarded["params_digest"]
   assert summary["eval"]["loss"] < 0.9 * summary["eval"]["initial_loss"]
   strict, _ = simulate(workload, tmp_path / "strict", **STRICT_GUARD)
-  assert any(x.limited for x in strict.learners)
+  is_alike = workload.model == draws.SELF_INITIALIZING  # All learners jump.
+  assert any(x.limited or x.refused for x in strict.learners) != is_alike
 
 
 @pytest.mark.parametrize(
