@@ -12,7 +12,7 @@ FIRST = {
   mutants.a_join_ignores_new_steps: 218,
   mutants.a_late_learner_gives_up: 13,
   mutants.every_commit_starts_a_download: 84,
-  mutants.history_lost_at_a_restart: 40,
+  mutants.history_lost_at_a_restart: 354,
   mutants.the_learning_rate_is_ignored: 27,
   mutants.a_start_sweeps_merged_answers: 28,
   mutants.merged_before_it_is_loaded: 28,
