@@ -33,8 +33,7 @@ learner that has left waits up to 30 s for the peers that it has trained with.
 `buffers` and `torch_tensors` read the tensors that are not merged, and `keeper`
 stores those that steps change. `last_weights` stores a loop's weights when it
 leaves, for the final model, and `ending` tells whether the run still needs that
-loop's syncer. `bounds` finds the ranges and masks that steps enforce, and
-`constraints` records them.
+loop's syncer. `bounds` finds the ranges and masks that steps enforce.
 
 `gradient_sizes` measures what an update tells the merge of the optimizer's
 moments, and `torch_moments` measures those of PyTorch.

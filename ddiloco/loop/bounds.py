@@ -1,7 +1,7 @@
 """Finds the ranges and masks that a loop's steps enforce.
 
 `ddiloco.loop.trainer` keeps the ranges in a learner's merges, and
-`ddiloco.loop.constraints` records both for the run's readers.
+`ddiloco.live.run.constraints` records both for the run's readers.
 
 Up to 1,024 values of a tensor are sampled after a merge has written it, and
 again after the next step. A step has clipped if values that the merge had put
@@ -27,9 +27,10 @@ import jax
 import numpy as np
 
 from ddiloco.live.log import logger
+from ddiloco.live.run.constraints import Finding, Findings
 from ddiloco.loop.advice import Sample, count_writes, sample
 from ddiloco.loop.leaves import Leaves, dtype_of
-from ddiloco.loop.observers import Finding, Findings, LoopStep, Observer
+from ddiloco.loop.observers import LoopStep, Observer
 from ddiloco.loop.trainer import Range
 
 _MERGES, _IDLE_MAX = 3, 8

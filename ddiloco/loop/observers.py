@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 import jax
 
+from ddiloco.live.run.constraints import Findings
 from ddiloco.loop.leaves import Leaves
 from ddiloco.loop.trainer import Range
 from ddiloco.protocol.learner_types import LearnerState
@@ -17,16 +18,6 @@ class Progress(NamedTuple):
   state: LearnerState
   rules: Rules
   advice: str  # why much of its work is not merged, as its heartbeat says
-
-
-class Finding(NamedTuple):
-  """What the steps enforce in one tensor, as far as samples show."""
-
-  bounds: Range = None, None
-  mask_number: int = 0  # It changes when the mask is to be read; 0: no mask
-
-
-Findings = dict[str, Finding]  # by path
 
 
 @dataclasses.dataclass(slots=True)

@@ -38,7 +38,7 @@ from ddiloco.live.hosts.spreading import (
   send_shares,
 )
 from ddiloco.live.log import logger
-from ddiloco.live.run import final_model
+from ddiloco.live.run import constraints, final_model
 from ddiloco.live.run import workdir as workdir_lib
 from ddiloco.live.run.final_model import Objects
 from ddiloco.live.setup import Setup
@@ -56,7 +56,6 @@ from ddiloco.loop import (
 from ddiloco.loop import leaves as leaves_lib
 from ddiloco.loop.advice import BatchCheck, LossCheck
 from ddiloco.loop.bounds import BoundCheck
-from ddiloco.loop.constraints import ConstraintKeeper
 from ddiloco.loop.first_steps import JumpCheck
 from ddiloco.loop.hosts import Hosts, LoopFollower, expect
 from ddiloco.loop.keeper import BufferKeeper
@@ -315,7 +314,7 @@ class LeaderRole(Role):
 
   _keeper: BufferKeeper
   _masters: MasterCheck
-  _constraints: ConstraintKeeper
+  _constraints: constraints.Recorder
 
   def __init__(
     self,
@@ -389,7 +388,7 @@ class LeaderRole(Role):
     self.replaced = any([replaced, *self._replies()])
     self._restore_buffers(self.learner)
     start = self.learner, self._runner.state.incarnation
-    self._constraints = ConstraintKeeper(start, self.read_buffers)
+    self._constraints = constraints.Recorder(start, self.read_buffers)
     self._end_turn()
     self._joined_round = self.round
 

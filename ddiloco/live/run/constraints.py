@@ -9,11 +9,13 @@ A learner's object is a record, followed by the masks of its tensors. Each mask
 is a zlib stream with one bit for each value, which is set for a zero.
 """
 
+import contextlib
 import functools
 import itertools
 import math
+import threading
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -26,7 +28,7 @@ from ddiloco.protocol import keys, wire
 from ddiloco.protocol.final import Start
 from ddiloco.protocol.guard import conduct
 from ddiloco.protocol.messages import Commit
-from ddiloco.store.interface import Exchange
+from ddiloco.store.interface import Exchange, ExchangeError
 
 _KIND = "constraints"
 _RECENT_INTERVALS = 2
@@ -42,6 +44,15 @@ class Constraint(NamedTuple):
   mask: bytes = b""  # empty: it has none
 
 
+class Finding(NamedTuple):
+  """What the steps enforce in one tensor, as far as samples show."""
+
+  bounds: tuple[float | None, float | None] = None, None
+  mask_number: int = 0  # It changes when the mask is to be read; 0: no mask
+
+
+Findings = dict[str, Finding]  # by path
+Read = Callable[[Sequence[str]], dict[str, np.ndarray]]
 Constraints = Mapping[str, Constraint]  # by path
 Agreed = Mapping[str, Sequence[Constraint]]  # of each learner, by path
 
@@ -51,7 +62,7 @@ def pack_mask(values: np.ndarray) -> bytes:
   return zlib.compress(np.packbits(values == 0).data, 1)
 
 
-def keeps_mask(values: np.ndarray, mask: bytes) -> bool:
+def _keeps_mask(values: np.ndarray, mask: bytes) -> bool:
   """Whether a tensor is zero wherever a mask of its shape says so."""
   return not values[_unpack_mask(mask, values.shape)].any()
 
@@ -80,6 +91,67 @@ def write(exchange: Exchange, start: Start, found: Constraints) -> None:
   data = wire.frame(_KIND, (start[1], wire.checksum(masks), entries)) + masks
   for key in _name_copies(start[0]):
     exchange.put(key, data, durable=True)
+
+
+class Recorder:
+  """Confirms a loop's findings on whole tensors, and stores them in a thread.
+
+  A mask counts only if the tensor has kept the zeros of its previous look.
+  """
+
+  def __init__(self, start: Start, read: Read) -> None:
+    """Takes what returns whole tensors, as the last step has left them."""
+    self._start, self._read = start, read
+    self._findings: Findings = {}
+    self._masks: dict[str, bytes] = {}  # of the previous looks
+    self._known: Constraints = {}  # It is replaced, and never changed.
+    self._stored: Constraints = self._known
+    self._thread: threading.Thread | None = None
+
+  def note_step(self, exchange: Exchange, findings: Findings) -> None:
+    """Takes what is known of the tensors after a step."""
+    if findings is not self._findings:
+      self._confirm(findings)
+    is_writing = self._thread is not None and self._thread.is_alive()
+    if self._known is not self._stored and not is_writing:
+      self._thread = threading.Thread(
+        target=self._try_to_store, args=[exchange, self._known], daemon=True
+      )
+      self._thread.start()
+
+  def _confirm(self, findings: Findings) -> None:
+    known = {path: x for path, x in self._known.items() if path in findings}
+    for path, finding in findings.items():
+      if finding == self._findings.get(path):
+        continue
+      values = np.asarray(self._read([path])[path], np.float32)
+      (low, high), mask = finding.bounds, b""
+      if finding.mask_number:
+        previous, mask = self._masks.get(path), pack_mask(values)
+        self._masks[path] = mask
+        if not (previous and _keeps_mask(values, previous)):
+          mask = b""
+      known[path] = Constraint(
+        low if low is not None and values.min() >= low else None,
+        high if high is not None and values.max() <= high else None,
+        mask,
+      )
+    self._findings = findings
+    if known != self._known:
+      self._known = known
+
+  def _try_to_store(self, exchange: Exchange, known: Constraints) -> None:
+    with contextlib.suppress(ExchangeError):  # A later step tries again.
+      write(exchange, self._start, known)
+      self._stored = known
+
+  def finish(self, exchange: Exchange) -> None:
+    """Stores what is not stored yet; raises `ExchangeError`."""
+    if self._thread is not None:
+      self._thread.join()
+    if self._known is not self._stored:
+      write(exchange, self._start, self._known)
+      self._stored = self._known
 
 
 def _decode(layout: Layout, life: int, data: bytes) -> Constraints:

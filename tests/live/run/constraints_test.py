@@ -68,3 +68,21 @@ def test_the_constraints_of_an_earlier_start_do_not_hold():
 def test_constraints_of_another_model_are_refused(found, words):
   with pytest.raises(DamagedRun, match=words):
     constrain({(0, 1): found}, Conduct(0, 100, life=1))
+
+
+def test_a_finding_is_stored_only_if_the_whole_tensor_confirms_it():
+  """The samples have missed the largest values, and a zero that moves."""
+  store, tensors = MemoryStore(), {"w": VALUES * (VALUES % 2)}
+  recorder = constraints.Recorder((0, 1), lambda _: tensors)
+  health = Health(learners=(Conduct(0, 100, life=1),))
+
+  def record(mask_number):
+    recorder.note_step(store, {"w": constraints.Finding((0, 9), mask_number)})
+    recorder.finish(store)
+    commit = Commit("run", 100, 1, "", (), health=health)
+    return constraints.read(store, commit, LAYOUT, 10)["w"]
+
+  assert record(1) == [Constraint(0, None)]
+  assert record(2) == [Constraint(0, None, EVEN)]
+  tensors["w"][0, 1] = 1
+  assert record(3) == [Constraint(0, None)]
