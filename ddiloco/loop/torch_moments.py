@@ -3,10 +3,15 @@
 An optimizer's state may be quantized, sharded or named in any way, so it is not
 read. Instead, each weight has a moving average of the row and column sums of
 its squared gradients. These stay on its device, and no step waits for them.
+
+To bound the cost, most weights are measured only in a sample of the steps. That
+would miss the rare rows of embeddings and heads, which cost 1% of a small
+model's loss. So the weights with the longest axes are measured in every step.
 """
 
 import functools
 import re
+from collections.abc import Mapping
 from typing import TypeGuard
 
 import numpy as np
@@ -17,24 +22,35 @@ from ddiloco.algo.importance import DTYPE, Sizes, make_spec
 from ddiloco.engine.learner.squares import Kind
 from ddiloco.loop.leaves import Index, Moment, Shape
 
-_FIRST_STEPS = 16  # of an optimizer, which are all measured
-_LATER_SHARE = 1 / 8  # of its later steps
+_LONGEST = 32  # weights
+SAMPLE_EVERY = 8  # steps, on average
 _GOLDEN = (5**0.5 - 1) / 2  # Its multiples share no period with a loop's tasks.
-_DECAY = 0.98  # for each step that is measured
+_DECAY = 0.999  # for each step, as in Adam
 _SGD = re.compile("(?<!sign)sgd|lbfgs", re.IGNORECASE)
 
 
-def is_measured(optimizer: Optimizer, step: int) -> bool:
-  """Whether to measure this step. SGD's updates have their gradients' sizes."""
-  if step >= _FIRST_STEPS and step * _GOLDEN % 1 >= _LATER_SHARE:
-    return False
+def list_longest(shapes: Mapping[str, Shape]) -> list[str]:
+  """Returns the paths of the weights that are measured in every step."""
+  by_length = sorted(shapes, key=lambda x: -max(shapes[x], default=1))
+  return by_length[:_LONGEST]
+
+
+def is_sampled(step: int) -> bool:
+  """Whether all weights are measured in this step of an optimizer."""
+  return step * _GOLDEN % 1 < 1 / SAMPLE_EVERY
+
+
+def is_sgd(optimizer: Optimizer) -> bool:
+  """Whether its updates have their gradients' sizes, so that it needs none."""
   wrapped = (x for x in vars(optimizer).values() if isinstance(x, Optimizer))
-  return not any(_SGD.search(type(x).__name__) for x in (optimizer, *wrapped))
+  return any(_SGD.search(type(x).__name__) for x in (optimizer, *wrapped))
 
 
 @torch.no_grad()
-def add(moment: Moment | None, gradient: torch.Tensor | None) -> Moment | None:
-  """Returns a weight's averages after one more gradient."""
+def add(
+  moment: Moment | None, gradient: torch.Tensor | None, steps: int = 1
+) -> Moment | None:
+  """Returns a weight's averages after a gradient, which stands for `steps`."""
   if gradient is None or not is_plain(gradient := gradient.to_dense()):
     return moment
   if gradient.is_cuda and torch.cuda.is_current_stream_capturing():
@@ -49,7 +65,7 @@ def add(moment: Moment | None, gradient: torch.Tensor | None) -> Moment | None:
     # The gradients of a step that a GradScaler skips are not finite.
     sums.append(norms.float().square().nan_to_num_(0, 0, 0))
     if moment and moment.arrays[i].shape == norms.shape:
-      sums[i].add_(moment.arrays[i].to(norms.device), alpha=_DECAY)
+      sums[i].add_(moment.arrays[i].to(norms.device), alpha=_DECAY**steps)
   return Moment(Kind.FACTORS, sums)
 
 

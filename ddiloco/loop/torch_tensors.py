@@ -73,6 +73,7 @@ class OptimizerCopies:
     self._optimizers = weakref.WeakKeyDictionary[Optimizer, int]()
     self._hooks: list[torch.utils.hooks.RemovableHandle] = []
     self._moments: dict[str, Moment | None] = {}
+    self._longest: list[str] = []
     self._is_due = False  # whether a new optimizer may have masters
     self._masters: dict[str, _Master] = {}
     self._unsure: list[_Master] = []  # of weights that are equal
@@ -80,6 +81,8 @@ class OptimizerCopies:
 
   def watch(self) -> None:
     """Begins to notice optimizers."""
+    shapes = {path: x.tensor.shape for path, x in self._weights.items()}
+    self._longest = torch_moments.list_longest(shapes)
     reference = weakref.ref(self)
 
     def hook(
@@ -119,16 +122,17 @@ class OptimizerCopies:
     return self._moments.get(path)
 
   def measure(self, optimizer: Optimizer) -> None:
-    """Counts an optimizer's step, and measures its gradients if that is due."""
-    step = self._optimizers[optimizer]
+    """Counts an optimizer's step, and measures the gradients that are due."""
+    is_sampled = torch_moments.is_sampled(self._optimizers[optimizer])
     self._optimizers[optimizer] += 1
-    if not torch_moments.is_measured(optimizer, step):
+    if torch_moments.is_sgd(optimizer):
       return
     own = {id(x) for group in optimizer.param_groups for x in group["params"]}
-    for path, weight in list(self._weights.items()):
-      master = self._masters.get(path)
+    for path in list(self._weights) if is_sampled else self._longest:
+      master, weight = self._masters.get(path), self._weights[path]
       if id(stepped := master.stepped if master else weight.tensor) in own:
-        moment = torch_moments.add(self._moments.get(path), stepped.grad)
+        steps = 1 if path in self._longest else torch_moments.SAMPLE_EVERY
+        moment = torch_moments.add(self._moments.get(path), stepped.grad, steps)
         self._moments[path] = moment
 
   def note(self, optimizer: Optimizer) -> None:

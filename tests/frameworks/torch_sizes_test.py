@@ -5,6 +5,7 @@ import json
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -196,11 +197,30 @@ def test_sgd_gives_nothing(kind):
   assert measure(weights, kind(weights.values()).step)[1] == [None] * 3
 
 
+def test_no_rare_row_is_missed_and_many_weights_cost_little(monkeypatch):
+  weights = {f"layer{i}": torch.zeros(4, 4) for i in range(320)}
+  weights["table"] = torch.zeros(40, 4)
+  adam, model = optim.Adam(weights.values()), pytorch.TorchModel(weights)
+  leaves = model.list_leaves(weights)
+  add = mock.Mock(wraps=torch_moments.add)
+  monkeypatch.setattr(torch_moments, "add", add)
+  model.watch(is_new=True)
+  for row in range(40):
+    for x in weights.values():
+      x.grad = torch.ones(4, 4) if len(x) == 4 else torch.zeros(40, 4)
+    weights["table"].grad[row] = 1
+    adam.step()
+  model.stop_watching()
+  assert all(
+    (x.measure_sizes((), None).rows > 0).all() for x in leaves.values()
+  )
+  assert add.call_count < 40 * len(weights) / 3
+
+
 @pytest.mark.parametrize("period", range(1, 17))
 def test_an_eighth_of_the_steps_of_each_alternating_task_is_measured(period):
-  adam = optim.Adam(make_weights().values())
   steps = range(100, 100 + 400 * period)
-  measured = np.array([torch_moments.is_measured(adam, x) for x in steps])
+  measured = np.array([torch_moments.is_sampled(x) for x in steps])
   shares = measured.reshape(-1, period).mean(0)
   np.testing.assert_allclose(shares, 1 / 8, atol=0.02)
 
@@ -234,12 +254,11 @@ class History(list):
   def __init__(self, model):
     self.model, self.sums = model, {}
 
-  def note(self, optimizer):
-    if torch_moments.is_measured(optimizer, len(self)):
-      for name, x in self.model.named_parameters():
-        path = name.replace(".", "/")
-        old = self.sums.get(path, 0) * torch_moments._DECAY
-        self.sums[path] = old + x.grad.square()
+  def note(self):
+    for name, x in self.model.named_parameters():
+      path = name.replace(".", "/")
+      old = self.sums.get(path, 0) * torch_moments._DECAY
+      self.sums[path] = old + x.grad.square()
     self.append({path: factor(x) for path, x in self.sums.items()})
 
 
@@ -261,7 +280,7 @@ def test_a_loop_sends_its_sizes_without_a_new_line(tmp_path, monkeypatch):
       pause()
       model(torch.randn(4, 16)).square().mean().backward()
       adam.step()
-      history.note(adam)
+      history.note()
       adam.zero_grad()
       island.step(model, 1)
   updates.check(history)
@@ -273,9 +292,7 @@ def test_a_trainer_of_transformers_sends_its_sizes(tmp_path, monkeypatch):
   trainers = importlib.import_module("tests.frameworks.trainers")
   updates, stop = sent_sizes.Updates(monkeypatch), {"rounds": 32}
   ours = ddiloco.transformers.Callback(tmp_path, stop=stop, **SETTINGS)
-  note = trainers.on(
-    "optimizer_step", lambda *_: history.note(trainer.optimizer)
-  )
+  note = trainers.on("optimizer_step", lambda *_: history.note())
   trainer = trainers.make_trainer(tmp_path, [note, ours], max_steps=1000)
   history = History(trainer.model)
   trainer.train()
@@ -300,7 +317,7 @@ def test_a_module_of_lightning_sends_its_sizes(tmp_path, monkeypatch):
       self.island = ddiloco.join(tmp_path, self, learner=0, **SETTINGS)
 
     def on_train_batch_end(self, *_):
-      history.note(self.optimizers().optimizer)
+      history.note()
       self.island.step(self, 1)
       self.trainer.should_stop = self.island.round >= 32
 
