@@ -21,11 +21,11 @@ import functools
 from typing import Any
 
 from .._runner.claims import WorstSeedClaim
+from .._runner.settings import STRICT_GUARD
 from ..study import Claim, Study
 
 _GONE = {"learner": "leaves"}
 _LOOP = {"options.as_loop": True}
-_STRICT = {"sync.outlier_factor": 20.0, "sync.peer_factor": 3.0}
 
 
 def _write_baseline_script(seed: int) -> str:
@@ -64,8 +64,8 @@ STUDY = Study(
       "no guard": {"sync.outlier_factor": 0.0},
       "program": {},
       "loop": _LOOP,
-      "strict program": _STRICT,
-      "strict loop": _STRICT | _LOOP,
+      "strict program": STRICT_GUARD,
+      "strict loop": STRICT_GUARD | _LOOP,
       "gross program": _make_gross(as_loop=False),
       "gross loop": _make_gross(as_loop=True) | _LOOP,
       "leaves": {"faults": _write_baseline_script},

@@ -17,6 +17,7 @@ simulates for 1.2 M chips in 32 slices, during about 95% of the work:
   the two jobs, on a logarithmic scale.
 """
 
+from .._runner.settings import STRICT_GUARD
 from ._base_run import METHODS, TOKENS
 from ._clusters import failing_throughout, restarting_throughout
 from ._million import LENGTH, make_linear_decay, make_time_claim
@@ -50,6 +51,7 @@ _CLAIMS = [make_time_claim(x, "elastic", "restarting") for x in _LEARNERS]
 
 STUDY = METHODS.study._replace(
   grid={"run": _LEARNERS | _BASELINES},
+  keys={**METHODS.study.keys, **STRICT_GUARD},  # as its published runs had
   claims=_CLAIMS,
   seeds=1,
   first_seed=TUNING_SEED,

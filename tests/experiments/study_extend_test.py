@@ -174,9 +174,10 @@ def test_the_page_compares_kept_runs_with_the_study_of_today(monkeypatch):
   (of, text), results = pages.load("ablations"), pages.published("ablations")
   results["runs"][0]["kept"] = True
   rows = pages.page("ablations", results).splitlines()
-  assert not [x for x in rows if x.startswith("| base | ") and "(now " in x]
+  guard = "`sync.outlier_factor=20` (now 1000), `sync.peer_factor=3` (now 0)"
+  differing = [x for x in rows if x.startswith("| base | ") and "(now " in x]
+  assert differing == [f"| base | {guard} |"]
   changed = of._replace(keys={"inner.eps": 1e-6})
   monkeypatch.setattr(pages, "load", lambda name: (changed, text))
-  assert "| base | `inner.eps=1e-08` (now 1e-06) |" in pages.page(
-    "ablations", results
-  )
+  row = f"| base | {guard}, `inner.eps=1e-08` (now 1e-06) |"
+  assert row in pages.page("ablations", results)
