@@ -371,21 +371,10 @@ class TorchModel:
     for path, tensor in trainable.items():
       leaf = self._leaves.get(path)
       if leaf is None or leaf.tensor is not tensor:
-        _check_tensor(path, tensor)
-        self._check_replicated(path, tensor)
+        _check_tensor(path, tensor, self._ignored)
         leaf = self._leaves[path] = _Leaf(path, tensor, written, self._copies)
       leaves[path] = leaf
     return leaves
-
-  def _check_replicated(self, path: str, tensor: torch.Tensor) -> None:
-    if id(tensor) in self._ignored:
-      raise ConfigError(
-        f"DistributedDataParallel ignores the parameter {path!r}, as for an "
-        "expert, but the ranks of a learner all get the first one's values. "
-        "Let it synchronize that parameter. Or pass ddiloco.join and "
-        "island.step a dict of only the other parameters, and save each "
-        "rank's own yourself: they are then not merged."
-      )
 
   def _check_trainable(self, params: object, paths: Collection[str]) -> None:
     """Raises if nothing is trained, or if `requires_grad` has changed."""
@@ -415,7 +404,7 @@ class TorchModel:
         tensors.pop(path, None)
         tensors[stored[path]] = tensor
     for path, tensor in tensors.items():
-      _check_tensor(path, tensor)
+      _check_tensor(path, tensor, ())
     return {path: _Leaf(path, x) for path, x in tensors.items()}
 
   def list_state(self, state: object) -> dict[str, _Leaf] | None:
@@ -541,7 +530,14 @@ def _refuse_wrappers(params: object) -> None:
     )
 
 
-def _check_tensor(path: str, tensor: object) -> None:
+def _check_tensor(path: str, tensor: object, ignored: Collection[int]) -> None:
+  if id(tensor) in ignored:
+    raise ConfigError(
+      f"DistributedDataParallel ignores the parameter {path!r}, as for an "
+      "expert, but all ranks of a learner get the first one's values. Let it "
+      "synchronize that parameter. Or pass ddiloco.join and island.step a dict "
+      "of the others, and save each rank's own yourself: they are not merged."
+    )
   if not isinstance(tensor, torch.Tensor):
     fault = f"a {type(tensor).__name__} among PyTorch tensors"
   elif type(tensor).__name__ == "DTensor":
