@@ -81,6 +81,6 @@ STUDY = Study(
   ],
   baseline=_GONE,
   tokens=(0,),
-  seeds=16,
+  seeds=9,
   first_seed=131_200,
 )

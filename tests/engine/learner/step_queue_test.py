@@ -72,6 +72,13 @@ def test_the_steps_of_a_subclass_are_not_queued(config):
     assert not trainer.can_queue(Own(config, 0, program.mesh, None))
 
 
+def test_a_step_that_is_replaced_on_the_instance_is_not_queued(config):
+  program = build(config, 0)
+  program.step = program.step
+  with blocking_dispatch():
+    assert not trainer.can_queue(program)
+
+
 def test_a_simulated_learner_need_not_place_its_commits_again(config):
   compute = JaxCompute(config, "")
   arrays = compute.learner_arrays(0, compute.fresh(0))
