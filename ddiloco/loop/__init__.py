@@ -12,14 +12,11 @@ intervals, the learner logs the real H and the share of its work that is merged.
 It logs them again when H has halved or doubled, and warns if the share stays
 below 80%.
 
-Leaves stay in the user's form. Only a fragment's pieces are converted, when it
-is sent or replaced. Converting the whole model would cost a float32 copy in
-every step.
+Leaves stay in the user's form, because converting the whole model would cost a
+float32 copy in every step.
 
 An update of bfloat16 leaves is measured from the rounded master copy. Otherwise
 rounding would count as training, and undo small outer steps.
-
-For tied weights, a hash can rule a tie out, but only equal values confirm it.
 
 JAX's key-value store decides whether processes with their own parameters are
 one learner. A collective would hang scripts in which each process is a learner.

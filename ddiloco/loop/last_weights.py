@@ -169,11 +169,6 @@ def read_newest(setup: Setup) -> tuple[Commit, list[bytes]]:
   return commit, [fragments.pop(p) for p in range(len(fragments))]
 
 
-def may_differ(exchange: Exchange) -> bool:
-  """Whether the run's model may differ from its newest commit."""
-  return any(map(exchange.list, (keys.FINALS, keys.CONSTRAINTS)))
-
-
 class Sweeper(Observer):
   """Deletes the last weights and final models that training has left behind.
 

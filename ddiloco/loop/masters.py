@@ -5,14 +5,15 @@ next step has gone back if it ends at the values from before the write, although
 the write was much larger than the steps.
 
 That alone proves nothing, because a solver also returns to its own solution. So
-it only causes a warning. The loop is ended if the optimizer also holds a copy
-of the tensor, which the write has left stale. The learner never sees that step.
+it only causes a warning. The loop is ended if it also holds a copy of the
+tensor, which the write has left stale. That copy must be in an optimizer, or
+have more precision than the tensor. The learner never sees that step.
 
 Each comparison waits for the devices, so the pauses between them grow.
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 import jax
 import jax.numpy as jnp
@@ -57,10 +58,8 @@ class MasterCheck(Observer):
     leaf = self._leaf = step.leaves[self._path]
     self._writes, end = count_writes(leaf), sample(leaf)
     if len(self._samples) == 3:
-      self._pause, self._comparisons = (
-        self._comparisons**2,
-        self._comparisons + 1,
-      )
+      self._pause = self._comparisons**2
+      self._comparisons += 1
       if _has_gone_back([*self._samples, end]):
         self._conclude(leaf, step.opt_state)
     self._samples = [] if self._pause > 0 else [*self._samples[-1:], end]
@@ -75,7 +74,7 @@ class MasterCheck(Observer):
   def _conclude(self, leaf: Leaf, opt_state: object) -> None:
     if _has_copy(leaf, opt_state):
       raise RuntimeError(
-        f"the optimizer has its own copy of {self._path!r}, and a step has "
+        f"the loop has its own copy of {self._path!r}, and a step has "
         "continued from that instead of the run's values. So this learner "
         f"would undo the merges. {_REMEDY}"
       )
@@ -101,16 +100,19 @@ def _has_gone_back(samples: list[Sample]) -> bool:
 
 
 def _has_copy(leaf: Leaf, opt_state: object) -> bool:
-  """Whether another array of the optimizer rounds to the leaf."""
+  """Whether an array of the optimizer, or a finer one, rounds to the leaf."""
   if isinstance(leaf, InPlaceLeaf):
     return leaf.has_stale_copy()
-  own = np.asarray(sample(leaf), np.float64)
-  precision = float(jnp.finfo(dtype_of(leaf)).eps)
-  samples = (
-    np.asarray(sample(x), np.float64)
-    for x in jax.tree.leaves(opt_state)
-    if x is not leaf and getattr(x, "shape", None) == leaf.shape
-  )
-  return bool(own.any()) and any(
-    x.shape == own.shape and np.allclose(x, own, precision, 0) for x in samples
+  own, dtype = np.asarray(sample(leaf), np.float64), dtype_of(leaf)
+
+  def sample_alike(arrays: Iterable[Leaf]) -> Iterator[np.ndarray]:
+    fitting = (x for x in arrays if getattr(x, "shape", None) == leaf.shape)
+    samples = (np.asarray(sample(x)) for x in fitting if x is not leaf)
+    return (x for x in samples if x.shape == own.shape and own.any())
+
+  held = sample_alike(jax.tree.leaves(opt_state))
+  finer = sample_alike(x for x in jax.live_arrays() if x.dtype == np.float32)
+  precision = float(jnp.finfo(dtype).eps)
+  return any(np.allclose(x, own, precision, 0) for x in held) or any(
+    (x.astype(dtype) == own).all() and (x != own).any() for x in finer
   )

@@ -135,11 +135,14 @@ class _Leaf(InPlaceLeaf):
     return moment and torch_moments.measure(moment, self.shape, index)
 
   def has_stale_copy(self) -> bool:
+    gc.collect()  # A tensor that the script has dropped proves nothing.
     own = self.tensor.detach()
     known = self._copies.list_copies(self._path) if self._copies else []
     reached = {x.untyped_storage().data_ptr() for x in (own, *known)}
     optimizers = _list_instances(torch.optim.Optimizer)
-    held = [(x.param_groups, list(x.state.values())) for x in optimizers]
+    held: list[object] = [x.param_groups for x in optimizers]
+    held += [list(x.state.values()) for x in optimizers]
+    held += [x for x in _list_instances(torch.Tensor) if _is_finer(x, own)]
     return any(
       _contains(x.detach(), own)
       for x in jax.tree.leaves(held)
@@ -173,6 +176,12 @@ class _Leaf(InPlaceLeaf):
     if self._written is not None:
       bounds = tuple((part.start, part.stop) for part in index)
       self._written[self._path, bounds] = None
+
+
+def _is_finer(tensor: torch.Tensor, weight: torch.Tensor) -> bool:
+  """Whether a tensor of the weight's shape has values that its type lacks."""
+  fits = torch_moments.is_plain(tensor) and tensor.shape == weight.shape
+  return fits and not tensor.to(weight.dtype).to(tensor.dtype).equal(tensor)
 
 
 def _contains(buffer: torch.Tensor, weight: torch.Tensor) -> bool:

@@ -38,7 +38,7 @@ from ddiloco.live.hosts.spreading import (
   send_shares,
 )
 from ddiloco.live.log import logger
-from ddiloco.live.run import constraints, final_model
+from ddiloco.live.run import constraints, final_model, reader
 from ddiloco.live.run import workdir as workdir_lib
 from ddiloco.live.run.final_model import Objects
 from ddiloco.live.setup import Setup
@@ -56,7 +56,7 @@ from ddiloco.loop import (
 from ddiloco.loop import leaves as leaves_lib
 from ddiloco.loop.advice import BatchCheck, LossCheck
 from ddiloco.loop.bounds import BoundCheck
-from ddiloco.loop.first_steps import JumpCheck
+from ddiloco.loop.first_steps import JumpCheck, is_deleted
 from ddiloco.loop.hosts import Hosts, LoopFollower, expect
 from ddiloco.loop.keeper import BufferKeeper
 from ddiloco.loop.leaves import InPlaceLeaf, Leaves, ProcessGroup, Tree
@@ -240,7 +240,7 @@ class Role(abc.ABC):
       return
     leaves = self.leaves
     tied = [leaves[name] for group in self._ties.groups for name in group]
-    if any(isinstance(x, jax.Array) and x.is_deleted() for x in tied):
+    if any(map(is_deleted, tied)):
       return
     forms, homes = self.tree.forms(leaves), self.tree.homes(leaves)
     self._ties.compare(
@@ -371,7 +371,7 @@ class LeaderRole(Role):
       compute = LedCompute(self._compute, self.learner, self.hosts)
     setup.compute = cast(JaxCompute, compute)
     is_new = self._found.is_new
-    may_resume = not is_new and last_weights.may_differ(setup.exchange)
+    may_resume = not is_new and reader.may_differ(setup.exchange)
     is_in_place = self.tree.is_in_place(self.leaves)
     brought = self._take_fingerprint() if may_resume and is_in_place else []
     self._runner.begin(self.learner, claimed, is_new)

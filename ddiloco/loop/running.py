@@ -287,10 +287,6 @@ class LoopRunner:
     is_new = self._life is None or self._life.actor is None
     no_run = is_new and not workdir_lib.has_run(self._setup.exchange)
     if no_run or self._leases.are_silent():
-      self._raise_for_syncer()
-
-  def _raise_for_syncer(self) -> None:
-    if self._syncer is not None and self._syncer.error:
       raise RuntimeError(
         f"the run in {self._setup.exchange.url} has no syncer. This process "
         f"has started one, but {self._syncer.error}"

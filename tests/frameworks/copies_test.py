@@ -200,6 +200,15 @@ def test_only_a_copy_that_merges_miss_is_stale(kind):
   assert joined.leaves["2/weight"].has_stale_copy() == (kind is FlatMasters)
 
 
+def test_a_master_outside_any_optimizer_is_stale_but_a_cast_is_not():
+  model = make_model(7)
+  leaf = Joined(model).leaves["2/weight"]
+  master = model[2].weight.detach().float()
+  assert not leaf.has_stale_copy()
+  master *= 1 + 1e-4  # It still rounds to the weight.
+  assert leaf.has_stale_copy()
+
+
 def test_float64_steps_add_up_and_a_bound_reaches_the_masters():
   from ddiloco.loop import trainer
 

@@ -1,4 +1,6 @@
-"""A loop is ended only if its optimizer has a stale copy of the weights."""
+"""A loop is ended only if it has a stale copy of the weights."""
+
+import functools
 
 import jax.numpy as jnp
 import numpy as np
@@ -10,7 +12,7 @@ from ddiloco.loop.observers import LoopStep
 from tests.frameworks.common import SETTINGS
 from tests.loop.together import train_together
 
-ERROR = "optimizer has its own copy of 'w'.*master weights"
+ERROR = "loop has its own copy of 'w'.*master weights"
 WARNING = "normal for a solver"
 START = np.random.default_rng(0).normal(size=(12, 12)).astype("f4")
 
@@ -62,6 +64,33 @@ def test_masters_that_undo_nothing_pass(dtype, interval, caplog):
   train([Sgd(0, is_stale=True, rate=0)], interval, dtype)
   train([Sgd(0, rate=np.nan), Sgd(1)], interval, dtype)
   assert not caplog.messages
+
+
+def test_float32_masters_raise_without_the_optimizers_state():
+  steps, masters = [Sgd(m, is_stale=True) for m in range(2)], {}
+
+  def keep_on_device(m, w):
+    masters[m] = jnp.asarray(steps[m](w))
+    return masters[m]
+
+  with pytest.raises(RuntimeError, match=ERROR):
+    kept = [functools.partial(keep_on_device, m) for m in range(2)]
+    train(kept, 4, "bfloat16", lends=False)
+
+
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+def test_a_solver_may_keep_casts_of_its_solution(dtype, caplog):
+  """Such as the previous solution, for a test of convergence."""
+  kept = []
+
+  def solve(target, _):
+    solution = jnp.asarray(target, dtype)
+    kept.extend([solution.astype("f4"), jnp.copy(solution)])
+    return solution
+
+  solvers = [functools.partial(solve, Sgd(m).target) for m in range(2)]
+  train(solvers, 4, dtype, lends=False)
+  assert caplog.text.count(WARNING) == 1
 
 
 @pytest.mark.parametrize("is_solver", [False, True])

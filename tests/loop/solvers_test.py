@@ -125,3 +125,21 @@ def test_two_learners_train_as_well_as_one(tmp_path, make):
   train_together(tmp_path, [make(0)[0], make(1)[0]], STEPS, sync=SYNC)
   joined = ddiloco.load_params(tmp_path, like=alone)
   assert score(joined) < 1.1 * score(alone)
+
+
+@pytest.mark.soak
+def test_solvers_in_bfloat16_are_not_taken_for_stale_masters(tmp_path, caplog):
+  """The learners' own float32 copies must not count as the loop's."""
+
+  def narrow(start, step):
+    def solve(centers):
+      return jnp.asarray(step(np.asarray(centers, "f4")), jnp.bfloat16)
+
+    return jnp.asarray(start, jnp.bfloat16), solve
+
+  scripts = [narrow(*make_kmeans(m)[0]) for m in range(2)]
+  train_together(tmp_path, scripts, 150, lag=50, sync={"num_fragments": 1})
+  assert "normal for a solver" in caplog.text
+  joined = np.asarray(ddiloco.load_params(tmp_path))
+  alone = train_alone(make_kmeans(0)[0], 150)
+  assert score_centers(joined) < 1.02 * score_centers(alone)

@@ -52,6 +52,11 @@ class FragmentFiles:
     return self.path(p).read_bytes()
 
 
+def may_differ(exchange: Exchange) -> bool:
+  """Whether a joined run's model may differ from its newest commit."""
+  return any(map(exchange.list, (keys.FINALS, keys.CONSTRAINTS)))
+
+
 def read_model(
   exchange: Exchange,
   config: Config,
