@@ -14,6 +14,22 @@ A workload's own noise comes from its run without the guard, which is evaluated
 every 24 rounds. It is the largest relative rise of the held-out loss from one
 evaluation to the next, among the last five. A loss that falls steadily has no
 noise. The claims about the worst seed subtract it from that seed's cost.
+
+Of the 60 workloads, 12 fine-tune a trained model on a task that drifts, 9 are
+solvers, and 9 have a layer that initializes itself. 15 train on a plateau or
+with a KL loss, 16 have steps that grow a thousandfold without a reported rate,
+and 14 have an idle peer.
+
+**On average, the guard costs nothing: -0.04% in programs and 0.00% in loops.**
+The programs' interval reaches 0.12%, so these seeds do not prove the bound of
+0.1%. No learner is restarted, and no update is refused for its size. About a
+third of the runs name a healthy learner.
+
+- In loops, 59 runs end with exactly the loss that they have without a guard.
+- In programs, 51 do. The others end between 3.2% lower and 2.6% higher, and the
+  worst of them has a noise of 2%. A program's outsized updates wait for its
+  probe, which changes the order of the merges. One run on a plateau measures a
+  harm, has 3% of its updates refused, and loses 0.2%.
 """
 
 from .._runner.claims import BeyondNoiseClaim
