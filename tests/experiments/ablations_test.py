@@ -105,11 +105,15 @@ def test_the_run_defaults_has_the_outer_step_and_codecs_of_join():
 
 
 def test_the_published_runs_of_the_papers_method_have_its_settings():
+  """They had the strict guard, which must not have acted in any of them."""
   of, results = pages.load("ablations")[0], pages.published("ablations")
   assert of.grid["run"]["base"]["algorithm"] == "paper"
-  changed = kept_runs.list_changes(kept_runs.note_changes(of, results))
+  strict = of._replace(keys={**of.keys, **settings.STRICT_GUARD})
+  changed = kept_runs.list_changes(kept_runs.note_changes(strict, results))
   for name in "base", "average", "K = 8", "4 bits", "failures", "long":
     assert (("run", name),) not in changed
+    runs = [x for x in results["runs"] if x["labels"]["run"] == name]
+    assert {(x["refused"], x["limited"]) for x in runs} == {(0, 0)}
 
 
 @pytest.mark.parametrize(
