@@ -38,11 +38,11 @@ settings than its command gives them.
 7. **Latency costs loss.** If a store request takes as long as one step, eight
    learners with the adaptive step end a run of 400 steps
    [5.1% behind](ablations.md) data-parallel training, instead of 0.7%.
-8. **A faulty learner rarely spoils the model.**
-   [50 drawn faults](drawn_faults.md) cost nothing on average, and at most 3.7%.
-   Junk data is reported, but still merged. On [100 healthy runs](ordinary.md),
-   the guard costs 0.3% on average in programs and 0.7% in loops. The worst
-   program loses 7%, and the two worst loops 10% and 19%.
+8. **The guard leaves healthy training alone, but a faulty loop can spoil it.**
+   On [60 healthy runs](ordinary.md), the guard costs nothing on average, and at
+   most 2.6%. In [nine drawn runs](drawn_faults.md), huge or non-finite values
+   and a diverging program cost at most 1.1%. Other faults cost up to 15% in
+   programs and 51% in loops, or 6% with the strict keys.
 9. **It can fine-tune.** Two live learners reach
    [97% of AdamW's gain](smollm2.md) on SmolLM2-135M, with a standard error of
    2 points. That is one seed, on 37,000 tokens, with `merge.rule=rda`. With

@@ -15,6 +15,29 @@ treats the learners as it treats joined loops: they take no probes, and they are
 never dismissed. The runs "gross" have the defaults and another fault: values
 that are not finite, huge noise or, in a program, steps that diverge. The guard
 was not tuned on these seeds.
+
+**The defaults contain the gross faults**, which cost at most 1.1%. **They let a
+loop's other faults through**, and those cost up to 51%. This is each seed's
+cost in percent. It is negative if a mild fault still adds to the training.
+
+| fault and size | no guard | program | loop | strict program | strict loop |
+| --- | --- | --- | --- | --- | --- |
+| factor 3.7 | -10.3 | -10.3 | -10.3 | -10.3 | -10.3 |
+| state 2.3 | 22.5 | -1.8 | 18.4 | -1.7 | -1.6 |
+| factor 8.5 | -0.4 | -0.4 | -0.4 | -0.4 | -0.4 |
+| state 6.8 | 815,764,633.0 | 0.4 | 51.1 | 0.4 | 1.6 |
+| direction 0.48 | 39.3 | 0.2 | 39.3 | 0.2 | 0.7 |
+| factor 8.4 | -2.4 | -2.4 | -2.4 | -4.2 | -4.2 |
+| noise 0.012 | 15.0 | 15.4 | 15.0 | 6.0 | 6.2 |
+| direction 1.1 | 1.6 | 1.6 | 1.6 | 2.7 | 2.7 |
+| state 2.1 | 0.9 | 0.9 | 0.9 | 0.9 | 0.9 |
+
+A program's probe finds the damaged states and the reversed steps that cost
+most. It misses slight noise, which costs 15%. The strict keys lower that to 6%,
+which misses their bound. With the defaults, every run that loses over 2% names
+a learner.
+
+Nine seeds are few, and do not show the worst case.
 """
 
 import functools

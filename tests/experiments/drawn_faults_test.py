@@ -11,6 +11,7 @@ from ddiloco.config import from_dict
 from ddiloco.engine.learner.guard import LossProbe
 from ddiloco.engine.learner.step_checks import MergedStep
 from ddiloco.sim import world
+from experiments._runner import pages
 from experiments.studies import drawn_faults
 from experiments.studies._workloads import draws, faults
 from experiments.studies._workloads.draws import Workload
@@ -34,9 +35,9 @@ def simulate(case, workdir, *, leaves=False, rounds=None, sync=STRICT_GUARD):
   return store, runs.summary(workdir)
 
 
-def test_the_published_seeds_draw_every_kind_of_case():
-  cases = [faults.draw(seed) for seed in SEEDS]
-  assert len(set(cases)) == STUDY.seeds and cases[0] == faults.draw(SEEDS[0])
+def test_the_seeds_draw_every_kind_of_case():
+  cases = [faults.draw(SEEDS[0] + i) for i in range(50)]
+  assert len(set(cases)) == 50 and cases[0] == faults.draw(SEEDS[0])
   assert {(x.fault.kind, bool(x.fault.ramp)) for x in cases} == set(
     itertools.product(faults.SIZES, (False, True))
   )
@@ -44,8 +45,34 @@ def test_the_published_seeds_draw_every_kind_of_case():
   assert {x.workload.data for x in cases} == set(draws.SHARED_DATA)
   assert {x.workload.last + 1 for x in cases} == {2, 3, 4, 6, 8}
   assert sum(x.workload.model == faults.BUILT_IN for x in cases) >= 4
+  assert {faults.draw(seed).fault.kind for seed in SEEDS} == set(faults.SIZES)
   gross = [faults.draw_gross(seed, as_loop=False) for seed in SEEDS]
   assert {x.kind for x in gross} == set(faults.GROSS_SIZES)
+
+
+def read_published():
+  kept = pages.published("drawn_faults")["runs"]
+  return {(x["labels"]["learner"], x["seed"]): x for x in kept}
+
+
+def test_the_pages_table_has_the_published_costs():
+  kept = read_published()
+  arms = "no guard", "program", "loop", "strict program", "strict loop"
+  for seed in SEEDS:
+    ratios = (
+      kept[x, seed]["loss"] / kept["leaves", seed]["loss"] for x in arms
+    )
+    cells = " | ".join(f"{100 * (x - 1):,.1f}" for x in ratios)
+    fault = faults.draw(seed).fault
+    assert (
+      f"| {fault.kind} {fault.size:.2g} | {cells} |" in drawn_faults.__doc__
+    )
+
+
+def test_every_published_gross_fault_took_effect():
+  kept = read_published()
+  for arm, seed in itertools.product(("gross program", "gross loop"), SEEDS):
+    assert kept[arm, seed]["merged"] < kept["no guard", seed]["merged"] - 0.01
 
 
 @pytest.mark.soak
