@@ -40,44 +40,12 @@ a learner.
 Nine seeds are few, and do not show the worst case.
 """
 
-import functools
-from typing import Any
-
-from .._runner.claims import WorstSeedClaim
 from .._runner.settings import STRICT_GUARD
-from ..study import Claim, Study
+from ..study import Study
+from ._fault_runs import GONE, claim_contained, make_gross, write_leaving_script
 
-_GONE = {"learner": "leaves"}
 _LOOP = {"options.as_loop": True}
-
-
-def _write_baseline_script(seed: int) -> str:
-  # Listing the studies must not import a user's own package `experiments`.
-  from ._workloads import faults
-
-  return faults.draw(seed).write_script(leaves=True)
-
-
-def _draw_gross(field: str, as_loop: bool, seed: int) -> Any:
-  from ._workloads import faults
-
-  return getattr(faults.draw_gross(seed, as_loop=as_loop), field)
-
-
-def _make_gross(*, as_loop: bool) -> dict[str, Any]:
-  return {
-    f"options.fault.{x}": functools.partial(_draw_gross, x, as_loop)
-    for x in ("kind", "size", "ramp")
-  }
-
-
-def _claim_contained(label: str) -> list[Claim]:
-  runs = {"learner": label}
-  return [
-    Claim(f"{label}: mean loss vs. leaving", runs, _GONE, below=1),
-    WorstSeedClaim(f"{label}: worst loss vs. leaving", runs, _GONE, below=4),
-  ]
-
+_CONTAINED = "gross program", "gross loop", "strict program", "strict loop"
 
 STUDY = Study(
   paper="",
@@ -89,20 +57,15 @@ STUDY = Study(
       "loop": _LOOP,
       "strict program": STRICT_GUARD,
       "strict loop": STRICT_GUARD | _LOOP,
-      "gross program": _make_gross(as_loop=False),
-      "gross loop": _make_gross(as_loop=True) | _LOOP,
-      "leaves": {"faults": _write_baseline_script},
+      "gross program": make_gross(as_loop=False),
+      "gross loop": make_gross(as_loop=True) | _LOOP,
+      "leaves": {"faults": write_leaving_script},
     }
   },
   # A seed draws one batch for all its runs, so no program need be asked.
   keys={"variant": str, "derived": ("batch",)},
-  claims=[
-    *_claim_contained("gross program"),
-    *_claim_contained("gross loop"),
-    *_claim_contained("strict program"),
-    *_claim_contained("strict loop"),
-  ],
-  baseline=_GONE,
+  claims=[x for label in _CONTAINED for x in claim_contained(label)],
+  baseline=GONE,
   tokens=(0,),
   seeds=9,
   first_seed=131_200,
