@@ -11,7 +11,7 @@ unauthenticated or from another run.
 """
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Literal, NamedTuple
 
 from msgspec import UNSET
@@ -258,13 +258,19 @@ def resume(
   commit: Commit,
   nonce: str,
   source: Source = "resume",
+  *,
+  only: Collection[str] = steerable.KEYS,
 ) -> Job[Standing]:
-  """Requests what a config changes about the run; returns the `Standing`."""
+  """Requests what a config changes about the run; returns the `Standing`.
+
+  Keys that are not in `only` stay as they are, or as a request will set them.
+  """
 
   def wanted(standing: Standing) -> Values:
     if source == "resume" and _is_over(config, genesis, commit, standing):
       return {}  # a finished run is left as it is
-    return _relaunched(config, genesis, standing)
+    changed = _relaunched(config, genesis, standing)
+    return {key: x for key, x in changed.items() if key in only}
 
   return (yield from post(config, genesis, commit, source, wanted, nonce))
 

@@ -303,8 +303,8 @@ def request_changes(
   launched = workdir_lib.launched_config(exchange)
   config = steerable.with_values(launched, steerable.values_of(config, passed))
   newest = run_calls(startup.find_newest(make_schedule(config.sync)), exchange)
-  where = config, newest.genesis, newest.commit
-  run_calls(steering.resume(*where, uuid.uuid4().hex), exchange)
+  where = config, newest.genesis, newest.commit, uuid.uuid4().hex
+  run_calls(steering.resume(*where, only=passed), exchange)
 
 
 def _find_url(place: str, given: str | pathlib.Path | None) -> str:

@@ -42,6 +42,19 @@ def test_scripts_that_race_get_each_others_settings(tmp_path):
   assert find(tmp_path, {}).seed == 3
 
 
+@pytest.mark.live
+@pytest.mark.slow
+def test_a_script_leaves_the_waiting_request_of_another_alone(tmp_path):
+  with ddiloco.join(tmp_path, params(1.0), **SETTINGS):
+    pass
+  for settings in STOP, SETTINGS:  # No syncer takes the first one's request.
+    run, exchange = place.find(str(tmp_path), None, None, settings)
+    place.request_changes(exchange, run.config, settings)
+    requests = exchange.list("steer/")
+    exchange.close()
+    assert len(requests) == 1
+
+
 def train(island, is_ready=lambda: True):
   tree = island.params
   while not island.over and island.round < 300:
