@@ -9,6 +9,9 @@ it only causes a warning. The loop is ended if it also holds a copy of the
 tensor, which the write has left stale. That copy must be in an optimizer, or
 have more precision than the tensor. The learner never sees that step.
 
+If every step is merged, a step may just make up for the write. So only the join
+can then be checked.
+
 Each comparison waits for the devices, so the pauses between them grow.
 """
 
@@ -69,7 +72,8 @@ class MasterCheck(Observer):
     leaf, before, self._leaf = step.leaves[self._path], self._leaf, None
     is_written = leaf is not before or count_writes(leaf) != self._writes
     if self._samples and is_written:
-      self._samples = [self._samples[0], self._samples[-1], sample(leaf)]
+      step_before = self._samples[:2] if len(self._samples) > 1 else []
+      self._samples = [*step_before, sample(leaf)]
 
   def _conclude(self, leaf: Leaf, opt_state: object) -> None:
     if _has_copy(leaf, opt_state):

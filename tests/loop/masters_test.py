@@ -50,7 +50,7 @@ def train(steps, interval, dtype="f4", *, lends=True):
 
 
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
-@pytest.mark.parametrize("interval", [1, 4, 24])
+@pytest.mark.parametrize("interval", [2, 4, 24])
 def test_stale_masters_raise(dtype, interval):
   with pytest.raises(RuntimeError, match=ERROR):
     train([Sgd(m, is_stale=True) for m in range(2)], interval, dtype)
@@ -91,6 +91,18 @@ def test_a_solver_may_keep_casts_of_its_solution(dtype, caplog):
   solvers = [functools.partial(solve, Sgd(m).target) for m in range(2)]
   train(solvers, 4, dtype, lends=False)
   assert caplog.text.count(WARNING) == 1
+
+
+def test_a_write_that_one_step_makes_up_for_has_not_been_undone(caplog):
+  """Each merge takes one step back, and the loop keeps its masters in line."""
+  w = START
+  check = MasterCheck({"w": w})
+  check.note_join({"w": w})
+  for _ in range(50):
+    w = w + 1
+    check.before_step(LoopStep({"w": w}, opt_state={"master": w.copy()}))
+    check.after_step(LoopStep({"w": (w := w - 1)}))
+  assert not caplog.messages
 
 
 @pytest.mark.parametrize("is_solver", [False, True])
