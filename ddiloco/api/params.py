@@ -25,7 +25,7 @@ from ddiloco.engine.ports import run_calls
 from ddiloco.live.log import logger
 from ddiloco.live.run import consent, reader
 from ddiloco.live.run import workdir as workdir_lib
-from ddiloco.loop import buffers, frameworks, keeper, trainer
+from ddiloco.loop import buffers, frameworks, keeper, ties
 from ddiloco.loop import leaves as leaves_lib
 from ddiloco.loop.leaves import InPlaceLeaf, InPlaceModel
 from ddiloco.protocol import numbering
@@ -130,7 +130,7 @@ def _load(
         "like", {**own_buffers, **unmerged}, recorded, stored, changed
       )
     tensors = _newest_tensors(store, config, layout)
-    tied = trainer.read_ties(store, merged)
+    tied = ties.read_ties(store, merged)
   trained = stored.arrays if stored else {}
   by_path = dict(zip(paths, tensors, strict=True))
   by_path |= {k: x for k, x in trained.items() if k not in merged}

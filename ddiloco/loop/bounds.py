@@ -1,6 +1,6 @@
 """Finds the ranges and masks that a loop's steps enforce.
 
-`ddiloco.loop.trainer` keeps the ranges in a learner's merges, and
+`ddiloco.loop.mending` keeps the ranges in a learner's merges, and
 `ddiloco.live.run.constraints` records both for the run's readers.
 
 Up to 1,024 values of a tensor are sampled after a merge has written it, and
@@ -30,8 +30,8 @@ from ddiloco.live.log import logger
 from ddiloco.live.run.constraints import Finding, Findings
 from ddiloco.loop.advice import Sample, count_writes, sample
 from ddiloco.loop.leaves import Leaves, dtype_of
+from ddiloco.loop.mending import Range
 from ddiloco.loop.observers import LoopStep, Observer
-from ddiloco.loop.trainer import Range
 
 _MERGES, _IDLE_MAX = 3, 8
 _AT_ONCE_MAX = 8  # tensors that are sampled in one step, besides the suspects

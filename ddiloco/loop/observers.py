@@ -7,7 +7,7 @@ import jax
 
 from ddiloco.live.run.constraints import Findings
 from ddiloco.loop.leaves import Leaves
-from ddiloco.loop.trainer import Range
+from ddiloco.loop.mending import Range
 from ddiloco.protocol.learner_types import LearnerState
 from ddiloco.protocol.rules import Rules
 

@@ -9,29 +9,30 @@ optimizer has changed them.
 """
 
 import collections
-import gc
 import inspect
 import operator
 import re
-import types
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import cast
 
 import jax
-import ml_dtypes
-import msgspec
-import numpy as np
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import unserializable_hook
 
 from ddiloco.algo.fragments import named_leaves
-from ddiloco.algo.importance import Sizes
 from ddiloco.config import ConfigError
-from ddiloco.loop import advice, torch_moments, torch_tensors
+from ddiloco.loop import advice, torch_tensors
 from ddiloco.loop.buffers import Buffers
-from ddiloco.loop.leaves import Index, InPlaceLeaf, Moment
+from ddiloco.loop.leaves import InPlaceLeaf
+from ddiloco.loop.torch_leaf import (
+  DTYPES,
+  PLAIN_TYPES,
+  TorchLeaf,
+  list_instances,
+)
+from ddiloco.loop.torch_replicas import Replicas
 from ddiloco.loop.torch_tensors import OptimizerCopies
 
 
@@ -62,12 +63,6 @@ class RestoreCheck:
       hook.remove()
 
 
-_DTYPES = {
-  torch.bfloat16: np.dtype(ml_dtypes.bfloat16),
-  torch.float16: np.dtype(np.float16),
-  torch.float32: np.dtype(np.float32),
-  torch.float64: np.dtype(np.float64),
-}
 # Wrappers add these to the names. A path is the same with and without them.
 _WRAPPERS = re.compile(r"(?<![^.])(_orig_mod|_checkpoint_wrapped_module)\.")
 # These keep only a part of each parameter, or a master copy of their own.
@@ -77,202 +72,7 @@ _UNSUPPORTED = {
   "DeepSpeedEngine": "DeepSpeed",
 }
 _IGNORED = "_ddp_params_and_buffers_to_ignore"
-_PLAIN_TYPES = torch.Tensor, torch.nn.Parameter
-_Bounds = tuple[tuple[int | None, int | None], ...]  # of an index
 _KEPT_BYTES_MAX = 1 << 18  # of a tensor whose view outlives a step
-_Written = dict[tuple[str, _Bounds], None]  # the pieces, in order
-
-
-class _Leaf(InPlaceLeaf):
-  """A parameter or a buffer."""
-
-  def __init__(
-    self,
-    path: str,
-    tensor: torch.Tensor,
-    written: _Written | None = None,
-    copies: OptimizerCopies | None = None,
-  ) -> None:
-    self.tensor, self._path, self._written = tensor, path, written
-    self._copies, self.is_moved = copies, False
-
-  @property
-  def shape(self) -> tuple[int, ...]:
-    return tuple(self.tensor.shape)
-
-  @property
-  def dtype(self) -> np.dtype:
-    return _DTYPES[self.tensor.dtype]
-
-  @property
-  def aval(self) -> object:
-    return self.tensor.shape, self.tensor.dtype
-
-  def _select(self, index: Index) -> torch.Tensor:
-    tensor = self.tensor.detach()
-    return tensor[index] if index else tensor  # Indexing takes long.
-
-  def read(self, index: Index) -> np.ndarray:
-    piece = self._select(index)
-    # It is widened on the host, so that the device needs no memory for that.
-    is_copied = piece.device.type != "cpu"
-    values = piece.cpu().to(torch.float32, copy=not is_copied)
-    return np.asarray(values.numpy())
-
-  def read_into(self, index: Index, target: np.ndarray) -> None:
-    _view(target).copy_(self._select(index))
-
-  def convert(self, values: np.ndarray, target: np.ndarray) -> None:
-    _view(target).copy_(_view(values))
-
-  def equals(self, values: np.ndarray) -> bool:
-    own = self.tensor.detach().cpu()
-    return bool(torch.equal(own, _view(values).to(own.dtype)))
-
-  def measure_sizes(self, index: Index, moment: Moment | None) -> Sizes | None:
-    if moment is None or not torch_moments.fits(moment, self.shape):
-      moment = self._copies.find_moment(self._path) if self._copies else None
-    return moment and torch_moments.measure(moment, self.shape, index)
-
-  def has_stale_copy(self) -> bool:
-    gc.collect()  # A tensor that the script has dropped proves nothing.
-    own = self.tensor.detach()
-    known = self._copies.list_copies(self._path) if self._copies else []
-    reached = {x.untyped_storage().data_ptr() for x in (own, *known)}
-    optimizers = _list_instances(torch.optim.Optimizer)
-    held: list[object] = [x.param_groups for x in optimizers]
-    held += [list(x.state.values()) for x in optimizers]
-    held += [x for x in _list_instances(torch.Tensor) if _is_finer(x, own)]
-    return any(
-      _contains(x.detach(), own)
-      for x in jax.tree.leaves(held)
-      if type(x) in _PLAIN_TYPES and x.layout == torch.strided
-      if x.untyped_storage().data_ptr() not in reached
-    )
-
-  def write(self, index: Index, values: np.ndarray) -> None:
-    self._write(index, _view(values))
-
-  def merge(self, index: Index, values: np.ndarray) -> None:
-    new = _view(values)
-    if self.tensor.dtype == torch.float64:
-      old = self._select(index).cpu()
-      new = new + (old - old.float()).nan_to_num(0, 0, 0)
-    self._write(index, new)
-
-  def store(self, index: Index, values: torch.Tensor) -> None:
-    """See `Weight`."""
-    piece = self._select(index)
-    values = values.to(piece.dtype)
-    if self._copies is not None:
-      self.is_moved = self.is_moved or not piece.equal(values.to(piece))
-      for copy in self._copies.list_copies(self._path):
-        _shift(copy.detach()[index], piece, values)
-    piece.copy_(values)
-
-  def _write(self, index: Index, values: torch.Tensor) -> None:
-    self.store(index, values)
-    self.writes += 1
-    if self._written is not None:
-      bounds = tuple((part.start, part.stop) for part in index)
-      self._written[self._path, bounds] = None
-
-
-def _is_finer(tensor: torch.Tensor, weight: torch.Tensor) -> bool:
-  """Whether a tensor of the weight's shape has values that its type lacks."""
-  fits = torch_moments.is_plain(tensor) and tensor.shape == weight.shape
-  return fits and not tensor.to(weight.dtype).to(tensor.dtype).equal(tensor)
-
-
-def _contains(buffer: torch.Tensor, weight: torch.Tensor) -> bool:
-  """Whether a part of a buffer rounds to the weight, as in flat masters."""
-  size = weight.numel()
-  if buffer.numel() < size or not weight.any():
-    return False
-  values, part = buffer.reshape(-1).cpu().to(weight.dtype), weight.cpu().ravel()
-  peak = int(part.abs().argmax())
-  starts = (values[peak:] == part[peak]).nonzero().ravel().tolist()
-  return any(values[i : i + size].equal(part) for i in starts)
-
-
-def _list_instances[Kind](kind: type[Kind]) -> list[Kind]:
-  """Finds the objects of a class, except those that `gc.freeze` has hidden."""
-  # `isinstance` would wake lazy proxies.
-  return [x for x in gc.get_objects() if issubclass(type(x), kind)]
-
-
-def _shift(copy: torch.Tensor, old: torch.Tensor, new: torch.Tensor) -> None:
-  """Keeps a copy's distance from its weight, unless either has diverged."""
-  distance = (copy - old.to(copy)).nan_to_num_(0, 0, 0)
-  copy.copy_(distance.add_(new.to(copy)))
-
-
-def _view(array: np.ndarray) -> torch.Tensor:
-  """Returns a tensor in the array's memory, even if that must only be read."""
-  if array.dtype == ml_dtypes.bfloat16:
-    return _view(array.view(np.int16)).view(torch.bfloat16)
-  if not array.flags.writeable:  # PyTorch would warn.
-    fields = array.__array_interface__ | {"data": (array.ctypes.data, False)}
-    holder = types.SimpleNamespace(__array_interface__=fields, base=array)
-    array = np.asarray(holder)
-  return torch.from_numpy(array)
-
-
-class _Replicas:
-  """The `ProcessGroup` of DistributedDataParallel."""
-
-  def __init__(
-    self, group: dist.ProcessGroup, leaves: Mapping[str, _Leaf]
-  ) -> None:
-    self._group, self._leaves = group, leaves
-    self._first = dist.get_global_rank(group, 0)
-    self.leads: bool = dist.get_rank(group) == 0
-    self.written: _Written = {}
-
-  @property
-  def is_open(self) -> bool:
-    return bool(dist.is_initialized())
-
-  def broadcast(self, data: bytes = b"") -> bytes:
-    pieces = [
-      (path, bounds)
-      for path, bounds in self.written
-      if not bounds or (path, ()) not in self.written
-    ]
-    self.written.clear()
-    record = self._send_bytes(msgspec.msgpack.encode((data, pieces)))
-    kind = tuple[bytes, list[tuple[str, _Bounds]]]
-    data, pieces = msgspec.msgpack.decode(record, type=kind)
-    for path, bounds in pieces:
-      index = tuple(slice(*part) for part in bounds)
-      piece = self._leaves[path].tensor.detach()[index]
-      if self.leads:
-        self._send(piece.contiguous())
-      else:
-        values = self._send(piece.new_empty(piece.shape))
-        self._leaves[path].store(index, values)
-    return data
-
-  def keep_alive(self) -> None:
-    self._send_size(0)
-
-  @property
-  def _device(self) -> torch.device:
-    return next(iter(self._leaves.values())).tensor.device
-
-  def _send_size(self, size: int) -> int:
-    return int(self._send(torch.tensor([size], device=self._device)))
-
-  def _send_bytes(self, data: bytes) -> bytes:
-    while not (size := self._send_size(len(data))):
-      pass  # The leader is still at work.
-    own = bytearray(data if self.leads else size)
-    values = torch.frombuffer(own, dtype=torch.uint8).to(self._device)
-    return bytes(self._send(values).cpu().numpy())
-
-  def _send(self, tensor: torch.Tensor) -> torch.Tensor:
-    dist.broadcast(tensor, self._first, self._group)
-    return tensor
 
 
 class _Listing:
@@ -291,7 +91,7 @@ class _Listing:
     )
 
   def _list_addresses(self) -> list[int]:
-    return [x.data_ptr() for x in self._tensors if type(x) in _PLAIN_TYPES]
+    return [x.data_ptr() for x in self._tensors if type(x) in PLAIN_TYPES]
 
 
 class _Sampler:
@@ -308,7 +108,7 @@ class _Sampler:
     self._kept: dict[int, torch.Tensor] = {}
     for i, x in enumerate(tensors):
       self._groups[x.device, x.dtype].append(i)
-      is_plain = type(x) in _PLAIN_TYPES
+      is_plain = type(x) in PLAIN_TYPES
       if is_plain and x.untyped_storage().nbytes() <= _KEPT_BYTES_MAX:
         self._kept[i] = _view_line(x.data)
 
@@ -336,7 +136,7 @@ def _view_line(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def _list_places(tensors: Sequence[torch.Tensor]) -> list[object]:
-  return [(type(x) in _PLAIN_TYPES and x.data_ptr(), x.shape) for x in tensors]
+  return [(type(x) in PLAIN_TYPES and x.data_ptr(), x.shape) for x in tensors]
 
 
 def _flatten_trainable(params: object) -> tuple[list[torch.Tensor], object]:
@@ -355,24 +155,24 @@ class TorchModel:
     """Raises `ConfigError` for what cannot be exchanged."""
     _refuse_wrappers(params)
     self.params = params
-    self._leaves: dict[str, _Leaf] = {}
+    self._leaves: dict[str, TorchLeaf] = {}
     group = _find_group(params, collective)
-    self.group = None if group is None else _Replicas(group, self._leaves)
+    self.group = None if group is None else Replicas(group, self._leaves)
     self._ignored = set() if group is None else _find_ignored(params)
     self._was_trainable: dict[str, bool] = {}  # at the join
     self._restore_check: RestoreCheck | None = None
     self._copies = OptimizerCopies(self._leaves)
     self._sampler = _Sampler([])
-    self._listed: tuple[_Listing, dict[str, _Leaf]] | None = None
+    self._listed: tuple[_Listing, dict[str, TorchLeaf]] | None = None
 
-  def list_leaves(self, params: object) -> dict[str, _Leaf]:
+  def list_leaves(self, params: object) -> dict[str, TorchLeaf]:
     """See `Model`. A loop may have replaced a parameter since the last step."""
     if self._listed is None or not self._listed[0].matches(params):
       leaves = self._find_leaves(params)
       self._listed = _Listing(params), leaves
     return dict(self._listed[1])
 
-  def _find_leaves(self, params: object) -> dict[str, _Leaf]:
+  def _find_leaves(self, params: object) -> dict[str, TorchLeaf]:
     leaves, written = {}, self.group.written if self.group else None
     trainable = dict(_list_trainable(params))
     if trainable.keys() != self._leaves.keys() or not trainable:
@@ -381,7 +181,9 @@ class TorchModel:
       leaf = self._leaves.get(path)
       if leaf is None or leaf.tensor is not tensor:
         _check_tensor(path, tensor, self._ignored)
-        leaf = self._leaves[path] = _Leaf(path, tensor, written, self._copies)
+        leaf = self._leaves[path] = TorchLeaf(
+          path, tensor, written, self._copies
+        )
       leaves[path] = leaf
     return leaves
 
@@ -404,7 +206,7 @@ class TorchModel:
           "learning rate of 0."
         )
 
-  def list_stored(self, paths: Collection[str]) -> dict[str, _Leaf]:
+  def list_stored(self, paths: Collection[str]) -> dict[str, TorchLeaf]:
     """See `Model`. A loop that has joined with a dict has dots in its paths."""
     tensors = dict(_list_trainable(self.params))
     stored = {_make_path(path): path for path in paths}
@@ -414,9 +216,9 @@ class TorchModel:
         tensors[stored[path]] = tensor
     for path, tensor in tensors.items():
       _check_tensor(path, tensor, ())
-    return {path: _Leaf(path, x) for path, x in tensors.items()}
+    return {path: TorchLeaf(path, x) for path, x in tensors.items()}
 
-  def list_state(self, state: object) -> dict[str, _Leaf] | None:
+  def list_state(self, state: object) -> dict[str, TorchLeaf] | None:
     """See `Model`. Of a module, these are the buffers that it would save."""
     if isinstance(state, torch.nn.Module):
       named = _unwrap(state).state_dict(keep_vars=True).items()
@@ -424,9 +226,9 @@ class TorchModel:
       named = dict(named_leaves(state)).items()
     tensors = {k: x for k, x in named if isinstance(x, torch.Tensor)}
     buffers = {
-      _make_path(name): _Leaf(name, x)
+      _make_path(name): TorchLeaf(name, x)
       for name, x in tensors.items()
-      if x.dtype in _DTYPES and not isinstance(x, torch.nn.Parameter)
+      if x.dtype in DTYPES and not isinstance(x, torch.nn.Parameter)
     }
     return buffers if tensors else None
 
@@ -470,7 +272,7 @@ class TorchModel:
 
   def sample(self, leaves: Sequence[InPlaceLeaf]) -> Callable[[], bytes]:
     """See `Model`. A device runs one kernel for many tensors."""
-    tensors = [leaf.tensor for leaf in cast(Sequence[_Leaf], leaves)]
+    tensors = [leaf.tensor for leaf in cast(Sequence[TorchLeaf], leaves)]
     if _list_places(tensors) != self._sampler.places:
       self._sampler = _Sampler(tensors)
     return self._sampler.sample(tensors)
@@ -520,7 +322,7 @@ def _list_trainable(params: object) -> Iterator[tuple[str, torch.Tensor]]:
     named = list(named_leaves(params))
   seen = set()
   for path, tensor in named:
-    is_plain = type(tensor) in _PLAIN_TYPES
+    is_plain = type(tensor) in PLAIN_TYPES
     if is_plain and not (tensor.is_meta or tensor.is_sparse) and tensor.numel():
       place = tensor.device, tensor.data_ptr(), tensor.numel()
       if place in seen:
@@ -555,7 +357,7 @@ def _check_tensor(path: str, tensor: object, ignored: Collection[int]) -> None:
     fault = "partitioned by DeepSpeed"
   elif torch.nn.parameter.is_lazy(tensor) or tensor.is_meta:
     fault = "not initialized"
-  elif tensor.layout != torch.strided or tensor.dtype not in _DTYPES:
+  elif tensor.layout != torch.strided or tensor.dtype not in DTYPES:
     fault = f"of the type {tensor.dtype} with the layout {tensor.layout}"
   else:
     return
@@ -573,7 +375,7 @@ def _find_ignored(params: object) -> set[int]:
   own = params.modules() if isinstance(params, torch.nn.Module) else ()
   return {
     id(tensor)
-    for module in (*own, *_list_instances(torch.nn.Module))
+    for module in (*own, *list_instances(torch.nn.Module))
     if inspect.getattr_static(module, _IGNORED, None)
     for name, tensor in (*module.named_parameters(), *module.named_buffers())
     if name in getattr(module, _IGNORED)

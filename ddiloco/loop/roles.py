@@ -51,7 +51,7 @@ from ddiloco.loop import (
   last_weights,
   place,
   running,
-  trainer,
+  ties,
 )
 from ddiloco.loop import leaves as leaves_lib
 from ddiloco.loop.advice import BatchCheck, LossCheck
@@ -64,8 +64,8 @@ from ddiloco.loop.masters import MasterCheck
 from ddiloco.loop.observers import LoopStep, Observer
 from ddiloco.loop.program import OwnCompute, Tensors
 from ddiloco.loop.running import LoopRunner
+from ddiloco.loop.ties import Group, Ties
 from ddiloco.loop.timing import ShareLog
-from ddiloco.loop.trainer import Group, Ties
 from ddiloco.protocol import final as final_lib
 from ddiloco.protocol import numbering, wire
 from ddiloco.protocol.final import Final, Offer
@@ -213,7 +213,7 @@ class Role(abc.ABC):
     equal = [
       not before[name].has_changed
       if isinstance(before[name], InPlaceLeaf)
-      else trainer.compare_leaves(before[name], self.leaves[name])
+      else ties.compare_leaves(before[name], self.leaves[name])
       for name in self.tree.merged
     ]
     return not all(map(bool, equal))
@@ -480,7 +480,7 @@ class LeaderRole(Role):
       stored = {spec.path: spec.shape for spec in specs}
     replicated = leaves_lib.is_replicated(self.leaves, stored)
     self._make_tree(replicated)
-    self._ties = Ties(trainer.find_ties(self.leaves, self.tree.merged))
+    self._ties = Ties(ties.find_ties(self.leaves, self.tree.merged))
     facts = replicated, self._ties.groups, self._description()
     self._send(messages.Join(config.to_dict(), *facts))
     self._replies()
@@ -537,7 +537,7 @@ class LeaderRole(Role):
 
   def _read_ties(self, *, repairs: bool = False) -> list[Group]:
     shapes = {name: self.tree.shapes[name] for name in self.tree.merged}
-    return trainer.read_ties(self._setup.exchange, shapes, repairs=repairs)
+    return ties.read_ties(self._setup.exchange, shapes, repairs=repairs)
 
   def _end_turn(self) -> None:
     self.over = self._runner.over
@@ -566,7 +566,7 @@ class LeaderRole(Role):
 
   def _record_ties(self) -> None:
     if self._ties.known != self._recorded:
-      trainer.write_ties(self._setup.exchange, self._ties.known)
+      ties.write_ties(self._setup.exchange, self._ties.known)
       self._recorded = self._ties.known
 
   def _try_to_record_ties(self) -> None:

@@ -210,7 +210,7 @@ def test_a_master_outside_any_optimizer_is_stale_but_a_cast_is_not():
 
 
 def test_float64_steps_add_up_and_a_bound_reaches_the_masters():
-  from ddiloco.loop import trainer
+  from ddiloco.loop import mending
 
   model = nn.Linear(2, 1, bias=False, dtype=torch.float64)
   model.weight.data.fill_(1e5)
@@ -224,7 +224,7 @@ def test_float64_steps_add_up_and_a_bound_reaches_the_masters():
   optimizer, joined = SeparateMasters(model.parameters(), 0), Joined(model)
   joined.step(optimizer)
   leaf = joined.leaves["0/weight"]
-  mend = trainer.keep_range_in_place(leaf, [()], (0, 0.5))
+  mend = mending.keep_range_in_place(leaf, [()], (0, 0.5))
   leaf.merge((), 9 * leaf.read(()))
   mend(leaf)
   joined.step(optimizer)

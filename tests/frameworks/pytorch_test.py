@@ -89,14 +89,14 @@ def test_a_step_copies_only_the_fragments_that_are_due(tmp_path, monkeypatch):
   total = sum(x.numel() for x in module.parameters())
   for name in "read", "read_into", "write", "merge":
 
-    def count(leaf, index, *values, method=getattr(pytorch._Leaf, name)):  # noqa: B008
+    def count(leaf, index, *values, method=getattr(pytorch.TorchLeaf, name)):  # noqa: B008
       if any(part.step for part in index):  # the checks of merges and bounds
         assert leaf.tensor[index].numel() <= 1024
       else:
         counts[-1] += leaf.tensor[index].numel()
       return method(leaf, index, *values)
 
-    monkeypatch.setattr(pytorch._Leaf, name, count)
+    monkeypatch.setattr(pytorch.TorchLeaf, name, count)
   with ddiloco.join(tmp_path, module, learner=0) as island:
     while island.round < 30:
       counts.append(0)

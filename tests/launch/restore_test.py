@@ -7,7 +7,7 @@ import pytest
 
 from ddiloco.config.types import Exit
 from ddiloco.live.run.workdir import settle_config
-from ddiloco.loop import trainer
+from ddiloco.loop import ties
 from ddiloco.protocol import keys, messages, wire
 from ddiloco.protocol.messages import Commit
 from ddiloco.report.workdir import read_config
@@ -109,11 +109,11 @@ def test_a_restore_has_the_settings_of_its_round(simulated, tmp_path):
 def test_a_restored_run_keeps_its_tied_weights(simulated, tmp_path):
   run, into = tmp_path / "run", tmp_path / "new"
   shutil.copytree(simulated, run)
-  trainer.write_ties(TensorStoreExchange(str(run / "exchange")), [("a", "b")])
+  ties.write_ties(TensorStoreExchange(str(run / "exchange")), [("a", "b")])
   flags = (f"--workdir={run}", "--round=20", f"--into={into}")
   done("restore", *flags, "--start=false")
   restored = TensorStoreExchange(str(into / "exchange"))
-  assert trainer.read_ties(restored, {"a": (2,), "b": (2,)}) == [("a", "b")]
+  assert ties.read_ties(restored, {"a": (2,), "b": (2,)}) == [("a", "b")]
 
 
 def check_params(workdir, t):

@@ -10,7 +10,7 @@ from jax.sharding import PartitionSpec as P
 
 from ddiloco.algo import codecs
 from ddiloco.config import ConfigError
-from ddiloco.loop import initial, place, trainer
+from ddiloco.loop import initial, place, ties
 from ddiloco.loop import program as program_lib
 from ddiloco.loop.leaves import Tree, is_replicated, numeric_leaves
 from ddiloco.loop.timing import DispatchLimiter, metrics_of
@@ -37,7 +37,7 @@ class Learner:
     leaves = numeric_leaves(params)
     replicated = is_replicated(leaves, None)
     self.tree = tree = Tree(params, "", replicated=replicated, collective=False)
-    self.ties = trainer.Ties(trainer.find_ties(leaves, tree.merged))
+    self.ties = ties.Ties(ties.find_ties(leaves, tree.merged))
     tensors = tree.tensors(leaves, tree.homes(leaves))
     state = jax.tree.map(jnp.copy, tensors)
     loop = tree, leaves, self.ties
@@ -263,7 +263,7 @@ def test_a_shared_initial_value_ties_nothing():
 @pytest.mark.parametrize("hashes_collide", [False, True])
 def test_a_tensor_is_not_tied_to_its_negative(hashes_collide, monkeypatch):
   if hashes_collide:
-    monkeypatch.setattr(trainer, "hash_on_devices", lambda x: jnp.any(x != 0))
+    monkeypatch.setattr(ties, "hash_on_devices", lambda x: jnp.any(x != 0))
   learner = Learner(dict.fromkeys("abc", jnp.zeros((4, 8))))
   values = jnp.array(VALUES["a"]) + 0.1
   learner.step(lambda _: {"a": values, "b": -values, "c": -values})

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from ddiloco.config import ConfigError
-from ddiloco.loop import buffers, keeper, trainer
+from ddiloco.loop import buffers, keeper, ties
 from ddiloco.protocol import keys
 from ddiloco.store.interface import DamagedRun, ExchangeError
 from tests.sim.small import MemoryStore
@@ -128,7 +128,7 @@ def test_no_single_object_is_needed(damage):
   train(whole, 0, 2, 7)
   one = Learner(whole, 1, mean=[0.0])
   one.step(9, mean=1)
-  trainer.write_ties(whole, [("a", "b")])
+  ties.write_ties(whole, [("a", "b")])
   names = whole.list("loop/")
   assert len(names) == 10
   for name in names:
@@ -136,7 +136,7 @@ def test_no_single_object_is_needed(damage):
     store.delete(name) if damage is None else store.put(name, damage)
     assert Learner(store, 2, 9, is_over=True, mean=[5.0]).values == {"mean": 1}
     shapes = {"a": (2,), "b": (2,)}
-    assert trainer.read_ties(store, shapes, repairs=True) == [("a", "b")]
+    assert ties.read_ties(store, shapes, repairs=True) == [("a", "b")]
     for key in keys.TIED, keys.TIED_COPY, keys.FROZEN, keys.FROZEN_COPY:
       assert store.get(key).value == whole.get(key).value
 
@@ -148,7 +148,7 @@ def test_a_damaged_record_without_a_copy_is_an_error():
   for read in (
     buffers.read_summaries,
     keeper.read,
-    lambda x: trainer.read_ties(x, {}),
+    lambda x: ties.read_ties(x, {}),
   ):
     with pytest.raises(DamagedRun, match="loop/.* is damaged.*no intact copy"):
       read(store)

@@ -13,7 +13,7 @@ from ddiloco.engine.arrays.placing import fragment_of
 from ddiloco.loop import host_memory, place, program
 from ddiloco.loop.leaves import Tree, is_replicated, numeric_leaves
 from ddiloco.loop.observers import LoopStep
-from ddiloco.loop.trainer import Ties
+from ddiloco.loop.ties import Ties
 from tests.loop.arrays_test import FORMS
 from tests.loop.own_loop import SETTINGS, train
 

@@ -191,7 +191,7 @@ def test_a_place_that_cannot_be_used_is_named(tmp_path):
 INTERRUPTED = """
 import sys
 from ddiloco.loop import island as join
-from ddiloco.loop import trainer as ties
+from ddiloco.loop import ties
 from tests.loop import own_loop
 
 def interrupt(*args):

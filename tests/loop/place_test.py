@@ -12,7 +12,7 @@ import ddiloco
 from ddiloco.live import children
 from ddiloco.live.log import logger
 from ddiloco.live.run import workdir as workdir_lib
-from ddiloco.loop import average, place, trainer
+from ddiloco.loop import average, place, ties
 from ddiloco.store.interface import DamagedRun
 from tests.formats import runs as stored
 from tests.store import stores
@@ -133,8 +133,8 @@ def test_the_last_average_waits_once_for_a_killed_peer(tmp_path, monkeypatch):
 
 def test_a_record_of_ties_must_fit_the_model(tmp_path):
   exchange = stores.open_new("memory", tmp_path)
-  trainer.write_ties(exchange, [("a", "b")])
-  assert trainer.read_ties(exchange, {"a": (2,), "b": (2,)}) == [("a", "b")]
+  ties.write_ties(exchange, [("a", "b")])
+  assert ties.read_ties(exchange, {"a": (2,), "b": (2,)}) == [("a", "b")]
   for shapes in {"a": (2,), "b": (3,)}, {"a": (2,)}:
     with pytest.raises(DamagedRun, match="no parameters of one shape"):
-      trainer.read_ties(exchange, shapes)
+      ties.read_ties(exchange, shapes)

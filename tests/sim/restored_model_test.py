@@ -8,7 +8,7 @@ from ddiloco.engine import loop_buffers
 from ddiloco.engine.compute import JaxCompute
 from ddiloco.engine.ports import run_calls
 from ddiloco.live.run import restore
-from ddiloco.loop import keeper, trainer
+from ddiloco.loop import keeper, ties
 from ddiloco.protocol import keys
 from tests.sim.small import MemoryStore
 from tests.sim.snapshot_test import go_on, play, restored_into, snapped
@@ -31,7 +31,7 @@ def source_fixture(plain):
   """A run whose buffers have become useless after its snapshots and points."""
   _, store = go_on(plain, 34, CONFIG, spoil=lambda x: store_buffers(x, 34, 1.0))
   store_buffers(store, 60, 1e9)
-  trainer.write_ties(store, [("a", "b")])
+  ties.write_ties(store, [("a", "b")])
   return store
 
 
@@ -44,7 +44,7 @@ def test_snapshots_and_points_have_the_buffers_of_their_time(source, caplog):
       target := MemoryStore(), source, manifest.commit.round, CONFIG
     )
     assert keeper.read(target) == ({"mean": [1]}, [])
-    assert trainer.read_ties(target, {"a": (), "b": ()}) == [("a", "b")]
+    assert ties.read_ties(target, {"a": (), "b": ()}) == [("a", "b")]
     target.delete_prefix(keys.BUFFERS)
     assert keeper.read(target).missing == ["mean"]
   assert not caplog.messages
