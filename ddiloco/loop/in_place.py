@@ -1,10 +1,8 @@
 """Moves the pieces of leaves that are changed in place, as in PyTorch."""
 
 import functools
-from collections.abc import (
-  MutableSequence,
-  Sequence,
-)
+import threading
+from collections.abc import Callable, MutableSequence, Sequence
 from typing import cast
 
 import jax
@@ -13,10 +11,9 @@ from jax.sharding import Sharding
 
 from ddiloco.algo.packing import Packing
 from ddiloco.engine.arrays.placing import put
+from ddiloco.engine.learner.background import Addition, LatePieces
 from ddiloco.engine.syncer.stepping import BufferPool
-from ddiloco.loop.leaves import (
-  Leaf,
-)
+from ddiloco.loop.leaves import Leaf, Transfers
 from ddiloco.loop.pieces import Arrays, LeafPieces
 
 _F32 = np.dtype(np.float32)
@@ -24,7 +21,7 @@ _describe = functools.lru_cache(maxsize=1024)(jax.ShapeDtypeStruct)
 
 
 class InPlacePieces(LeafPieces):
-  """The same for `InPlaceLeaf`s, of which nothing but the pieces is copied.
+  """The pieces of `InPlaceLeaf`s, of which nothing else is copied.
 
   The copies lie in reused host memory, which XLA reads without another copy.
   They stay NumPy arrays, because `device_put` takes longer than the program of
@@ -32,30 +29,57 @@ class InPlacePieces(LeafPieces):
   """
 
   def __init__(self, packing: Packing, homes: Sequence[Sharding]) -> None:
+    """See `LeafPieces`."""
     super().__init__(packing, homes)
     layout = packing.layout
     sizes = map(layout.fragment_bytes, range(layout.num_fragments))
-    self._buffers = BufferPool(sum(sizes))
+    self._buffers, self._lock = BufferPool(sum(sizes)), threading.Lock()
 
-  def _allocate(self, p: int, leaves: Sequence[Leaf]) -> list[np.ndarray]:
+  def _describe(
+    self, p: int, leaves: Sequence[Leaf]
+  ) -> list[jax.ShapeDtypeStruct]:
     dtypes = self._packing.list_dtypes(p, self.dtypes(p, leaves))
-    specs = map(_describe, self._packing.shapes(p), dtypes, strict=True)
-    return self._buffers.allocate(list(specs))
+    return list(map(_describe, self._packing.shapes(p), dtypes, strict=True))
+
+  def _allocate(
+    self, specs: Sequence[jax.ShapeDtypeStruct]
+  ) -> list[np.ndarray]:
+    with self._lock:
+      return self._buffers.allocate(specs)
+
+  def _get_transfers(self, p: int, leaves: Sequence[Leaf]) -> Transfers:
+    return cast(Transfers, leaves[self._pieces[p][0].tensor].transfers)
+
+  def copy_out(self, p: int, leaves: Sequence[Leaf]) -> Sequence[jax.Array]:
+    """See `InPlaceTrainer`."""
+    specs, segments = self._describe(p, leaves), self._packing.list_segments(p)
+    transfers = self._get_transfers(p, leaves)
+    arrays, wait = transfers.copy_out(leaves, segments, specs, self._allocate)
+
+    @functools.cache
+    def finish() -> Arrays:
+      wait()
+      self._packing.clear_padding(p, arrays)
+      return cast(Arrays, tuple(arrays))
+
+    return LatePieces(len(specs), finish)
+
+  def stage(self, p: int, leaves: Sequence[Leaf], change: Arrays) -> Addition:
+    """See `InPlaceTrainer`."""
+    arrays, segments = map(np.asarray, change), self._packing.list_segments(p)
+    add = self._get_transfers(p, leaves).stage(leaves, segments, list(arrays))
+    return cast(Callable[[Sequence[Leaf]], None], add)
 
   def take_narrow(self, p: int, leaves: Sequence[Leaf]) -> Arrays:
     """See `Parameters`."""
-    copies = self._allocate(p, leaves)
-    self._packing.clear_padding(p, copies)
-    for x in self._packing.list_segments(p):
-      leaves[x.tensor].read_into(x.box, x.view(copies))
-    return cast(Arrays, tuple(copies))
+    return tuple(self.copy_out(p, leaves))
 
   def narrow(self, p: int, pieces: Arrays, leaves: Sequence[Leaf]) -> Arrays:
     """See `Parameters`."""
     if (dtypes := set(self.dtypes(p, leaves))) <= {_F32}:
       return pieces
-    copies = self._allocate(p, leaves)
-    convert = leaves[self._pieces[p][0].tensor].convert
+    copies = self._allocate(self._describe(p, leaves))
+    convert = self._get_transfers(p, leaves).convert
     for array, copy in zip(pieces, copies, strict=True):
       convert(np.asarray(array), copy)  # XLA computes the next one meanwhile.
     # A chunk that holds tensors of several types is wider than some of them.

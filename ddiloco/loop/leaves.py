@@ -26,6 +26,7 @@ from ddiloco.algo import compiling, finite
 from ddiloco.algo.fragments import frozen_paths, named_leaves
 from ddiloco.algo.importance import Sizes
 from ddiloco.algo.meshes import automatic
+from ddiloco.algo.packing import Segment
 from ddiloco.config import Config, ConfigError
 from ddiloco.engine.arrays import jax_settings
 from ddiloco.engine.arrays.placing import put
@@ -44,11 +45,44 @@ class Moment(NamedTuple):
   arrays: Sequence[Any]
 
 
+Allocate = Callable[[Sequence[jax.ShapeDtypeStruct]], list[np.ndarray]]
+
+
+class Transfers(Protocol):
+  """Moves the segments of a fragment between the host and in-place leaves."""
+
+  def copy_out(
+    self,
+    leaves: Sequence[Any],
+    segments: Sequence[Segment],
+    specs: Sequence[jax.ShapeDtypeStruct],
+    allocate: Allocate,
+  ) -> tuple[list[np.ndarray], Callable[[], None]]:
+    """Begins to fill new arrays; returns them, and what waits until they are.
+
+    They come from `allocate`, unless a device needs special memory.
+    """
+
+  def stage(
+    self,
+    leaves: Sequence[Any],
+    segments: Sequence[Segment],
+    change: Sequence[np.ndarray],
+  ) -> Callable[[Sequence[Any]], None]:
+    """Returns what adds these arrays to the leaves, without waiting.
+
+    Any thread may call this during a step, but the result only between steps.
+    """
+
+  def convert(self, values: np.ndarray, target: np.ndarray) -> None:
+    """Copies values to an array of another type, on the framework's threads."""
+
+
 class InPlaceLeaf(abc.ABC):
   """A tensor that is read and written in pieces, and never replaced."""
 
   has_changed = False  # whether `assign` has ever changed a value
-  writes = 0  # the calls of `write` so far
+  writes = 0  # how often the learner has changed a piece
 
   @property
   @abc.abstractmethod
@@ -69,13 +103,16 @@ class InPlaceLeaf(abc.ABC):
   def read(self, index: Index) -> np.ndarray:
     """Returns a copy of a piece in float32."""
 
+  @property
   @abc.abstractmethod
-  def read_into(self, index: Index, target: np.ndarray) -> None:
-    """Copies a piece into an array of its shape."""
+  def transfers(self) -> Transfers:
+    """What moves fragments, for all leaves of its model."""
 
   @abc.abstractmethod
-  def convert(self, values: np.ndarray, target: np.ndarray) -> None:
-    """Copies values to an array of another type, on the framework's threads."""
+  def keep_range(
+    self, index: Index, low: float, high: float
+  ) -> Callable[[], None]:
+    """Returns what clips a piece later, to the bounds that it keeps now."""
 
   @abc.abstractmethod
   def equals(self, values: np.ndarray) -> bool:

@@ -48,13 +48,12 @@ def keep_range_in_place(
   leaf: InPlaceLeaf, pieces: Sequence[Index], bounds: Range
 ) -> Mend:
   """For a leaf of which a merge overwrites these pieces."""
-  kept = [_select_on_host(leaf.read(index), bounds) for index in pieces]
+  low, high = _to_array(bounds).tolist()
+  clips = [leaf.keep_range(index, low, high) for index in pieces]
 
   def clip(new: Leaf) -> Leaf:
-    for index, (low, high) in zip(pieces, kept, strict=True):
-      values = new.read(index)
-      if values.min() < low or values.max() > high:
-        new.write(index, np.asarray(np.clip(values, low, high)))
+    for clip_piece in clips:
+      clip_piece()
     return new
 
   return clip

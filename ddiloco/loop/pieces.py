@@ -64,6 +64,10 @@ class LeafPieces(DevicePieces):
     """See `Parameters`."""
     return self._packing.pack(p, super().take(p, leaves))
 
+  def copy_out(self, p: int, leaves: Sequence[Leaf]) -> Sequence[jax.Array]:
+    """The same, but reading the result may have to wait for a copy."""
+    return self.take_narrow(p, leaves)
+
   def narrow(self, p: int, pieces: Arrays, leaves: Sequence[Leaf]) -> Arrays:
     """See `Parameters`."""
     packing, dtypes = self._packing, self.dtypes(p, leaves)

@@ -27,13 +27,13 @@ from ddiloco.loop import advice, torch_tensors
 from ddiloco.loop.buffers import Buffers
 from ddiloco.loop.leaves import InPlaceLeaf
 from ddiloco.loop.torch_leaf import (
-  DTYPES,
   PLAIN_TYPES,
   TorchLeaf,
   list_instances,
 )
 from ddiloco.loop.torch_replicas import Replicas
 from ddiloco.loop.torch_tensors import OptimizerCopies
+from ddiloco.loop.torch_transfers import DTYPES, TorchTransfers
 
 
 class RestoreCheck:
@@ -162,6 +162,7 @@ class TorchModel:
     self._was_trainable: dict[str, bool] = {}  # at the join
     self._restore_check: RestoreCheck | None = None
     self._copies = OptimizerCopies(self._leaves)
+    self._transfers = TorchTransfers()
     self._sampler = _Sampler([])
     self._listed: tuple[_Listing, dict[str, TorchLeaf]] | None = None
 
@@ -182,7 +183,7 @@ class TorchModel:
       if leaf is None or leaf.tensor is not tensor:
         _check_tensor(path, tensor, self._ignored)
         leaf = self._leaves[path] = TorchLeaf(
-          path, tensor, written, self._copies
+          path, tensor, written, self._copies, self._transfers
         )
       leaves[path] = leaf
     return leaves
@@ -280,7 +281,9 @@ class TorchModel:
   def finish_step(self, loss: object) -> object:
     """See `Model`. The learner's thread has streams of its own."""
     self._copies.finish_step()
-    for device in {leaf.tensor.device for leaf in self._leaves.values()}:
+    devices = {leaf.tensor.device for leaf in self._leaves.values()}
+    self._transfers.note_streams(x for x in devices if x.type == "cuda")
+    for device in devices:
       if device.type == "cuda":
         torch.cuda.current_stream(device).synchronize()
     return jax.tree.map(_average, loss)

@@ -34,6 +34,8 @@ def record_event(device: torch.device) -> torch.cuda.Event:
 
 
 @functools.cache
-def get_side_stream(device: torch.device) -> torch.cuda.Stream:
-  """Returns the stream on which the learner's copies overlap with the steps."""
+def get_side_stream(
+  device: torch.device, *, is_upload: bool = False
+) -> torch.cuda.Stream:
+  """Returns the stream on which copies in one direction overlap with steps."""
   return torch.cuda.Stream(device)

@@ -1,24 +1,20 @@
 """Reads and writes the pieces of one PyTorch tensor."""
 
 import gc
-import types
+import math
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 
 import jax
-import ml_dtypes
 import numpy as np
 import torch
 
 from ddiloco.algo.importance import Sizes
-from ddiloco.loop import torch_moments
+from ddiloco.loop import torch_devices, torch_moments
 from ddiloco.loop.leaves import Index, InPlaceLeaf, Moment
 from ddiloco.loop.torch_tensors import OptimizerCopies
+from ddiloco.loop.torch_transfers import DTYPES, TorchTransfers, view
 
-DTYPES = {
-  torch.bfloat16: np.dtype(ml_dtypes.bfloat16),
-  torch.float16: np.dtype(np.float16),
-  torch.float32: np.dtype(np.float32),
-  torch.float64: np.dtype(np.float64),
-}
 PLAIN_TYPES = torch.Tensor, torch.nn.Parameter
 Bounds = tuple[tuple[int | None, int | None], ...]  # of an index
 Written = dict[tuple[str, Bounds], None]  # the pieces, in order
@@ -33,9 +29,28 @@ class TorchLeaf(InPlaceLeaf):
     tensor: torch.Tensor,
     written: Written | None = None,
     copies: OptimizerCopies | None = None,
+    transfers: TorchTransfers | None = None,
   ) -> None:
     self.tensor, self._path, self._written = tensor, path, written
-    self._copies, self.is_moved = copies, False
+    self._copies, self._transfers = copies, transfers or TorchTransfers()
+    # Whether the learner has changed a value. A device may have yet to say so.
+    self._is_moved: bool | torch.Tensor = False
+
+  @property
+  def is_moved(self) -> bool:
+    """See `Weight`."""
+    self._is_moved = bool(self._is_moved)
+    return self._is_moved
+
+  @property
+  def is_known_moved(self) -> bool:
+    """The same, but only as far as it is known without waiting."""
+    return self._is_moved is True
+
+  @property
+  def transfers(self) -> TorchTransfers:
+    """See `InPlaceLeaf`."""
+    return self._transfers
 
   @property
   def shape(self) -> tuple[int, ...]:
@@ -52,30 +67,28 @@ class TorchLeaf(InPlaceLeaf):
     """See `InPlaceLeaf`."""
     return self.tensor.shape, self.tensor.dtype
 
-  def _select(self, index: Index) -> torch.Tensor:
+  def select(self, index: Index) -> torch.Tensor:
+    """Returns a view of a piece."""
     tensor = self.tensor.detach()
     return tensor[index] if index else tensor  # Indexing takes long.
 
+  def _follow_loop(self) -> AbstractContextManager[object]:
+    return self._transfers.follow_loop(self.tensor.device)
+
   def read(self, index: Index) -> np.ndarray:
     """See `InPlaceLeaf`."""
-    piece = self._select(index)
+    piece = self.select(index)
     # It is widened on the host, so that the device needs no memory for that.
     is_copied = piece.device.type != "cpu"
-    values = piece.cpu().to(torch.float32, copy=not is_copied)
+    with self._follow_loop():
+      values = piece.cpu().to(torch.float32, copy=not is_copied)
     return np.asarray(values.numpy())
-
-  def read_into(self, index: Index, target: np.ndarray) -> None:
-    """See `InPlaceLeaf`."""
-    _view(target).copy_(self._select(index))
-
-  def convert(self, values: np.ndarray, target: np.ndarray) -> None:
-    """See `InPlaceLeaf`."""
-    _view(target).copy_(_view(values))
 
   def equals(self, values: np.ndarray) -> bool:
     """See `InPlaceLeaf`."""
-    own = self.tensor.detach().cpu()
-    return bool(torch.equal(own, _view(values).to(own.dtype)))
+    with self._follow_loop():
+      own = self.tensor.detach().cpu()
+    return bool(torch.equal(own, view(values).to(own.dtype)))
 
   def measure_sizes(self, index: Index, moment: Moment | None) -> Sizes | None:
     """See `InPlaceLeaf`."""
@@ -102,28 +115,70 @@ class TorchLeaf(InPlaceLeaf):
 
   def write(self, index: Index, values: np.ndarray) -> None:
     """See `InPlaceLeaf`."""
-    self._write(index, _view(values))
+    with self._follow_loop():
+      self._write(index, view(values))
 
   def merge(self, index: Index, values: np.ndarray) -> None:
     """See `InPlaceLeaf`."""
-    new = _view(values)
-    if self.tensor.dtype == torch.float64:
-      old = self._select(index).cpu()
-      new = new + (old - old.float()).nan_to_num(0, 0, 0)
-    self._write(index, new)
+    new = view(values)
+    with self._follow_loop():
+      if self.tensor.dtype == torch.float64:
+        old = self.select(index).cpu()
+        new = new + (old - old.float()).nan_to_num(0, 0, 0)
+      self._write(index, new)
+
+  def keep_range(
+    self, index: Index, low: float, high: float
+  ) -> Callable[[], None]:
+    """See `InPlaceLeaf`."""
+    with self._follow_loop():
+      least, most = (x.float() for x in self.select(index).aminmax())
+      lower = torch.full_like(least, -math.inf).masked_fill_(least >= low, low)
+      upper = torch.full_like(most, math.inf).masked_fill_(most <= high, high)
+
+    def clip() -> None:
+      with self._follow_loop():
+        self._write(index, self.select(index).clamp(lower, upper))
+
+    return clip
+
+  def add(self, index: Index, change: torch.Tensor, *, moves: bool) -> None:
+    """Adds values on its device to a piece; it `moves` unless all are zero."""
+    piece, copies = self.select(index), self._list_copies(index)
+    old = piece.clone() if copies else piece
+    piece.add_(change)
+    for copy in copies:
+      _shift(copy, old, piece)
+    if moves:
+      self._is_moved = True
+    self._count_write(index)
 
   def store(self, index: Index, values: torch.Tensor) -> None:
     """See `Weight`."""
-    piece = self._select(index)
+    piece = self.select(index)
     values = values.to(piece.dtype)
-    if self._copies is not None:
-      self.is_moved = self.is_moved or not piece.equal(values.to(piece))
-      for copy in self._copies.list_copies(self._path):
-        _shift(copy.detach()[index], piece, values)
+    if self._copies is not None and not self.is_known_moved:
+      self._note_difference(piece, values.to(piece))
+    for copy in self._list_copies(index):
+      _shift(copy, piece, values)
     piece.copy_(values)
+
+  def _note_difference(self, old: torch.Tensor, new: torch.Tensor) -> None:
+    if torch_devices.is_asynchronous(old):
+      differs, before = old.ne(new).any(), self._is_moved
+      self._is_moved = differs if before is False else differs | before
+    else:
+      self._is_moved = self.is_moved or not old.equal(new)
+
+  def _list_copies(self, index: Index) -> list[torch.Tensor]:
+    copies = self._copies.list_copies(self._path) if self._copies else ()
+    return [x.detach()[index] for x in copies]
 
   def _write(self, index: Index, values: torch.Tensor) -> None:
     self.store(index, values)
+    self._count_write(index)
+
+  def _count_write(self, index: Index) -> None:
     self.writes += 1
     if self._written is not None:
       bounds = tuple((part.start, part.stop) for part in index)
@@ -157,14 +212,3 @@ def _shift(copy: torch.Tensor, old: torch.Tensor, new: torch.Tensor) -> None:
   """Keeps a copy's distance from its weight, unless either has diverged."""
   distance = (copy - old.to(copy)).nan_to_num_(0, 0, 0)
   copy.copy_(distance.add_(new.to(copy)))
-
-
-def _view(array: np.ndarray) -> torch.Tensor:
-  """Returns a tensor in the array's memory, even if that must only be read."""
-  if array.dtype == ml_dtypes.bfloat16:
-    return _view(array.view(np.int16)).view(torch.bfloat16)
-  if not array.flags.writeable:  # PyTorch would warn.
-    fields = array.__array_interface__ | {"data": (array.ctypes.data, False)}
-    holder = types.SimpleNamespace(__array_interface__=fields, base=array)
-    array = np.asarray(holder)
-  return torch.from_numpy(array)

@@ -42,7 +42,10 @@ class Weight(Protocol):
   """A parameter of the run."""
 
   tensor: torch.Tensor
-  is_moved: bool  # whether the learner has ever changed a value
+
+  @property
+  def is_moved(self) -> bool:
+    """Whether the learner has ever changed a value."""
 
   def store(self, index: tuple[slice, ...], values: torch.Tensor) -> None:
     """Overwrites a piece, and shifts the copies by as much."""

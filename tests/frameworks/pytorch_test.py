@@ -87,16 +87,15 @@ def test_a_step_copies_only_the_fragments_that_are_due(tmp_path, monkeypatch):
   layers = [torch.nn.Linear(1024, 1024, bias=False) for _ in range(48)]
   module, counts = torch.nn.Sequential(*layers).bfloat16(), [0]
   total = sum(x.numel() for x in module.parameters())
-  for name in "read", "read_into", "write", "merge":
 
-    def count(leaf, index, *values, method=getattr(pytorch.TorchLeaf, name)):  # noqa: B008
-      if any(part.step for part in index):  # the checks of merges and bounds
-        assert leaf.tensor[index].numel() <= 1024
-      else:
-        counts[-1] += leaf.tensor[index].numel()
-      return method(leaf, index, *values)
+  def count(leaf, index, select=pytorch.TorchLeaf.select):
+    if any(part.step for part in index):  # the checks of merges and bounds
+      assert leaf.tensor[index].numel() <= 1024
+    else:
+      counts[-1] += leaf.tensor[index].numel()
+    return select(leaf, index)
 
-    monkeypatch.setattr(pytorch.TorchLeaf, name, count)
+  monkeypatch.setattr(pytorch.TorchLeaf, "select", count)
   with ddiloco.join(tmp_path, module, learner=0) as island:
     while island.round < 30:
       counts.append(0)
@@ -104,8 +103,9 @@ def test_a_step_copies_only_the_fragments_that_are_due(tmp_path, monkeypatch):
       layers[0].weight.data += 0.01
       island.step(module, 1)
     shares = np.array(counts[1:]) / (total / 24)
-  # A fragment is read to send it, and read and written to apply its version.
-  assert total > 50e6 and 30 < shares.sum() <= 3 * 33 and shares.max() <= 9
+  # A fragment is copied to send it. In bfloat16, it is also copied before and
+  # after its change is added.
+  assert total > 50e6 and 30 < shares.sum() <= 4 * 33 and shares.max() <= 12
 
 
 @pytest.mark.parametrize("as_dict", [False, True])

@@ -62,11 +62,16 @@ def test_a_full_version_is_checked_and_applied(make_run, framework):
   run = make_run(make_leaves(framework, ["float32"]))
   learner, version = run.learner, draw(run.learner.shapes(0), 5)
   data = codecs.to_bytes(version)
+  packed = run.compute.trainer.packing.pack(0, version)
   learner.place(1, 0, FragmentState(1, 1, 0, wire.checksum(data), 0, ""), data)
   assert learner.held(0) is not None
   learner.apply(ApplyFragments(1, (0,), keeps=True))
   names = [f"w{x.tensor}" for x in learner.layout.pieces(0)]
-  assert codecs.to_bytes([run.compute.leaves[x] for x in names]) == data
+  assert bits(run.learner.anchors[0]) == bits(packed)
+  for name, values in zip(names, version, strict=True):
+    # PyTorch's leaves get the difference added, which is rounded.
+    error = 4 * np.finfo("f4").eps * (framework == "torch")
+    np.testing.assert_allclose(run.compute.leaves[name], values, 0, error)
   learner.place(3, 0, FragmentState(3, 1, 0, wire.checksum(b""), 0, ""), data)
   learner.hold([])  # The next use is checked again.
   assert learner.held(0) is None

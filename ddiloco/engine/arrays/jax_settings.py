@@ -68,13 +68,13 @@ class Threads:
     """Call it in the loop's thread, which alone may have 64-bit values on."""
     self._has_x64 = jax.config.read("jax_enable_x64")
 
-  def wrap[**P](self, task: Callable[P, None]) -> Callable[P, None]:
+  def wrap[**P, R](self, task: Callable[P, R]) -> Callable[P, R]:
     """Returns the task for another thread."""
 
-    def run(*arguments: P.args, **keywords: P.kwargs) -> None:
+    def run(*arguments: P.args, **keywords: P.kwargs) -> R:
       # The script may turn a check on while the task runs.
       with _relax(_RELAXED), jax.set_mesh(None), jax.enable_x64(self._has_x64):
-        task(*arguments, **keywords)
+        return task(*arguments, **keywords)
 
     return run
 

@@ -114,8 +114,7 @@ class VersionApplier:
         if self._corrector:
           self._corrector.prepare(p)
         if command.keeps:
-          exact = self._rebase(p, fragment, version, update, leaves)
-          origin = self._put_rebased(p, command, version.anchors, exact, leaves)
+          origin = self._keep_work(p, command, version, update, leaves)
         else:
           params, origin = self._overwrite(p, version, leaves), None
           self._params.pieces.put(p, leaves, params)
@@ -125,20 +124,22 @@ class VersionApplier:
         fragment.owns_origin = origin is not None
         fragment.drop_downloads(before=command.round)
 
-  def _put_rebased(
+  def _keep_work(
     self,
     p: int,
     command: ApplyFragments,
-    version: Pieces,
-    exact: Pieces,
+    version: Version,
+    update: codecs.Payload | None,
     leaves: list[jax.Array],
   ) -> Pieces | None:
-    """Puts the new parameters into the leaves; returns their origin."""
+    """Gives the leaves a version and the unmerged work; returns the origin."""
+    exact = self._rebase(p, self._fragments[p], version, update, leaves)
+    new = version.anchors
     if self._corrector:
-      return self._corrector.take_version(p, command, version, exact, leaves)
+      return self._corrector.take_version(p, command, new, exact, leaves)
     rounded = self._params.narrow(p, exact, leaves)
     self._params.pieces.put(p, leaves, rounded)
-    return self._find_origin(p, version, exact, rounded)
+    return self._find_origin(p, new, exact, rounded)
 
   def _rebase(
     self,
@@ -150,15 +151,9 @@ class VersionApplier:
   ) -> Pieces:
     """Returns a version plus the unmerged work; may consume the origin."""
     params, where = self._params, self._params.get_shardings(p)
-    is_merged = np.bool_(update is not None)
-    if update is None:  # One program serves both cases.
-      specs = self._up.payload_spec(self._packing.shapes(p))
-      update = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), specs)
     new, origin = version.anchors, get_origin(fragment, p, params, leaves)
     reuse = self._choose_reuse(p)
-    if reuse is Reuse.VERSION:
-      new = version.params or _copy(new)
-    elif reuse is Reuse.ORIGIN and not fragment.owns_origin:
+    if reuse is Reuse.ORIGIN and not fragment.owns_origin:
       origin = _copy(origin)
     # A user's transfer guard would take these transfers for implicit ones.
     with jax.transfer_guard_host_to_device("allow"):
@@ -166,10 +161,19 @@ class VersionApplier:
         new,
         origin,
         params.take_narrow(p, leaves),
-        self._encoder.place(p, update),
-        is_merged,
+        *self._place_update(p, update),
       )
     return exact
+
+  def _place_update(
+    self, p: int, update: codecs.Payload | None
+  ) -> tuple[codecs.Payload, np.bool_]:
+    """Returns a payload and whether it is merged; one program serves both."""
+    is_merged = np.bool_(update is not None)
+    if update is None:
+      specs = self._up.payload_spec(self._packing.shapes(p))
+      update = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), specs)
+    return self._encoder.place(p, update), is_merged
 
   def _find_origin(
     self, p: int, version: Pieces, exact: Pieces, rounded: Pieces
@@ -184,8 +188,7 @@ class VersionApplier:
     return origin
 
   def _choose_reuse(self, p: int) -> Reuse:
-    params = self._params
-    return kernels.choose_reuse(params.list_dtypes(p), params.is_in_place)
+    return kernels.choose_reuse(self._params.list_dtypes(p))
 
   def _overwrite(
     self, p: int, version: Version, leaves: Sequence[jax.Array]
@@ -220,18 +223,20 @@ class VersionApplier:
     pieces = self._params.pieces
     pieces.put(p, leaves, pieces.take(p, leaves))
     if self._keeps:
-      anchors = self._fragments[p].anchors
-      spare, version = Fragment(anchors, ()), Version(None, anchors)
-      exact = self._rebase(p, spare, version, None, leaves)
-      rounded = jax.block_until_ready(self._params.narrow(p, exact, leaves))
-      jax.block_until_ready(self._find_origin(p, anchors, exact, rounded))
-      del exact, rounded
+      self._warm_up_keeping(p, leaves)
     if self._corrector:
       self._corrector.warm_up(p, leaves)
     if self.downlink is not None:
       zero = self._unpack_step(p, bytes(self.downlink.payload_bytes(p)))
       anchors = self._add_step(p, self._fragments[p].anchors, zero)
       jax.block_until_ready(self._make_version(p, anchors))
+
+  def _warm_up_keeping(self, p: int, leaves: list[jax.Array]) -> None:
+    anchors = self._fragments[p].anchors
+    spare, version = Fragment(anchors, ()), Version(None, anchors)
+    exact = self._rebase(p, spare, version, None, leaves)
+    rounded = jax.block_until_ready(self._params.narrow(p, exact, leaves))
+    jax.block_until_ready(self._find_origin(p, anchors, exact, rounded))
 
   # --- Versions in full -----------------------------------------------------
 
@@ -251,7 +256,7 @@ class VersionApplier:
     where = self._params.get_shardings(p, placement)
     arrays = self._packing.pack(p, tensors)
     params = None if self._keeps else put(arrays, where)
-    version = Version(params, put(arrays, where))
+    version = self._prepare(p, Version(params, put(arrays, where)))
     self._fragments[p].downloads[t] = version
     return version.anchors
 
@@ -277,10 +282,11 @@ class VersionApplier:
     self._fragments[p].downloads[t] = self._make_version(p, anchors)
 
   def _make_version(self, p: int, anchors: Pieces) -> Version:
-    needs_copy = not self._keeps or self._choose_reuse(p) is Reuse.VERSION
-    version = Version(_copy(anchors) if needs_copy else None, anchors)
-    if self._params.is_in_place:  # Otherwise the training would wait for it.
-      jax.block_until_ready(version)
+    params = None if self._keeps else _copy(anchors)
+    return self._prepare(p, Version(params, anchors))
+
+  def _prepare(self, p: int, version: Version) -> Version:
+    """Does in the download thread what can be done before the boundary."""
     return version
 
   def get_share_specs(

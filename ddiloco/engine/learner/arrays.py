@@ -26,6 +26,7 @@ from ddiloco.engine.arrays.state_bytes import (
 )
 from ddiloco.engine.interfaces import Held, Suspects
 from ddiloco.engine.learner import (
+  background,
   evaluation,
   kernels,
   saving,
@@ -93,7 +94,6 @@ class LearnerArrays:
     self._fragments = create_fragments(model, packing, leaves, captured)
     del leaves  # A trainer that converts them frees them one by one.
     self._trainer = trainer = make_trainer(config, model, state)
-    self._encoder = UpdateEncoder(config, model, trainer, self._fragments)
     self.corrector: Corrector | None = None
     if config.sync.correction:
       if captured:
@@ -101,9 +101,17 @@ class LearnerArrays:
       self.corrector = Corrector(
         config, layout, trainer, self._fragments, corrections
       )
-    self._versions = VersionApplier(
-      config, model, trainer, self._fragments, self._encoder, self.corrector
-    )
+    shared = config, model, trainer, self._fragments
+    self._worker = background.Worker()
+    # A correction needs the parameters themselves when a version is applied.
+    if trainer.is_in_place and not self.corrector:
+      self._encoder = background.BackgroundEncoder(*shared, self._worker)
+      self._versions = background.AdditiveApplier(
+        *shared, self._encoder, self._worker
+      )
+    else:
+      self._encoder = UpdateEncoder(*shared)
+      self._versions = VersionApplier(*shared, self._encoder, self.corrector)
     self._merged_step: MergedStep | None = None
     if repeats_steps(trainer):
       self._merged_step = MergedStep(trainer, self._fragments)
@@ -140,6 +148,7 @@ class LearnerArrays:
 
   def close(self) -> None:
     """Frees all arrays at once. No other method may be called afterwards."""
+    self._worker.close()
     vars(self).clear()
 
   # --- Steps ----------------------------------------------------------------

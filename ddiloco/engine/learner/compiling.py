@@ -121,7 +121,7 @@ class Inventory:
     is_merged = jax.ShapeDtypeStruct((), np.bool_)
     own = self._list_narrow(p)
     arguments = pieces, pieces, own, update, is_merged
-    reuse = kernels.choose_reuse((x.dtype for x in own), is_in_place=False)
+    reuse = kernels.choose_reuse(x.dtype for x in own)
     rebase = kernels.rebaser(self._up, reuse, where)
     return Program("keep steps", rebase, arguments).divide()
 

@@ -204,18 +204,30 @@ class UpdateEncoder:
     encoded, errors = Encoded(command.contributions, {}, [], {}), []
     due = [item.fragment for item in command.contributions]
     for p in due:
-      if self._keeps:
-        prepare_origin(self._fragments[p], p, self._params, leaves)
-      payload, residual, norms, error = self._encode_fragment(
-        p, leaves, t, command.attempt
-      )
-      encoded.payloads[p], encoded.residuals[p] = payload, residual
+      norms, error = self._start_encoding(p, leaves, command, encoded)
       encoded.norms.append(norms)
       errors.append(error)
     self._errors[t] = errors
     encoded = encoded._replace(sizes=self._measure_sizes(due))
     if self._eager_outer is not None:
       self._step_eagerly(t, due)
+    return encoded
+
+  def _start_encoding(
+    self, p: int, leaves: Sequence[jax.Array], command: Encode, encoded: Encoded
+  ) -> tuple[Array, jax.Array]:
+    """Adds fragment p to an update; returns its norms and its error."""
+    fragment, which = self._fragments[p], (command.round, command.attempt)
+    if self._keeps:
+      prepare_origin(fragment, p, self._params, leaves)
+    trained = self._params.take_narrow(p, leaves)
+    encoded.payloads[p], encoded.residuals[p], norms, error = (
+      self._encode_pieces(p, fragment, trained, leaves, *which)
+    )
+    return norms, error
+
+  def _await(self, encoded: Encoded) -> Encoded:
+    """Returns an update once it has all its payloads and residuals."""
     return encoded
 
   def _measure_sizes(self, due: Sequence[int]) -> tuple[Array, ...]:
@@ -230,14 +242,19 @@ class UpdateEncoder:
       for p, x in zip(due, found, strict=True)
     )
 
-  def _encode_fragment(
-    self, p: int, leaves: Sequence[jax.Array], t: int, attempt: int
+  def _encode_pieces(
+    self,
+    p: int,
+    fragment: Fragment,
+    trained: Pieces,
+    leaves: Sequence[jax.Array],
+    t: int,
+    attempt: int,
   ) -> tuple[codecs.Payload, Pieces, jax.Array, jax.Array]:
     """Returns the payload, the next residual, the norms and the error."""
-    params, fragment = self._params, self._fragments[p]
+    params = self._params
     where, kept = params.get_shardings(p), self._get_residual_shardings(p)
     fragment.residual = params.move(fragment.residual, kept)
-    trained = params.take_narrow(p, leaves)
     origin = get_origin(fragment, p, params, leaves)
     encode = kernels.encoder(
       self._codec, where, kept, readable(where[0]), with_error=True
@@ -287,7 +304,7 @@ class UpdateEncoder:
     """Returns an update with a part for each piece in its payloads."""
     payloads = {
       p: self._packing.unpack_payload(p, self._codec, payload)
-      for p, payload in dict(encoded.payloads).items()
+      for p, payload in dict(self._await(encoded).payloads).items()
     }
     return encoded._replace(payloads=payloads)
 
@@ -296,13 +313,18 @@ class UpdateEncoder:
     t = command.round
     if (merged := self._pending.get((t, command.attempt))) is not None:
       before: dict[int, codecs.Residual] = {}
-      for p, residual in merged.residuals.items():
+      for p, residual in self._await(merged).residuals.items():
         self._forget_merged(p)  # With sync.anchor=any there may be another.
         before[p] = self._fragments[p].residual
         self._fragments[p].residual = cast(Pieces, residual)
       self._merged[t] = merged._replace(residuals=before, sizes=())
     self._pending = {k: x for k, x in self._pending.items() if k[0] != t}
     self._errors.pop(t, None)
+
+  def find_merged(self, p: int) -> codecs.Payload | None:
+    """Returns what `take_merged` would return now; for any thread."""
+    merged = list(self._merged.values())
+    return next((x.payloads[p] for x in merged if p in x.payloads), None)
 
   def take_merged(self, p: int, keeps: bool) -> codecs.Payload | None:
     """Returns the update of fragment p that was merged since its anchor.
@@ -345,14 +367,15 @@ class UpdateEncoder:
 
   def warm_up(self, p: int, leaves: Sequence[jax.Array]) -> None:
     """Runs the programs that encode fragment p, to no effect."""
-    jax.block_until_ready(self._encode_fragment(p, leaves, 0, 0))
+    own = self._fragments[p], self._params.take_narrow(p, leaves)
+    jax.block_until_ready(self._encode_pieces(p, *own, leaves, 0, 0))
 
   def capture(self) -> dict[tuple[int, int], Encoded]:
     """Returns the pending and the merged updates, for a snapshot."""
     merged = {(t, backlog.MERGED): x for t, x in self._merged.items()}
     # The processes of an island must agree on which arrays are on the devices.
     return {
-      key: x._replace(payloads=_read_payloads(x))
+      key: x._replace(payloads=_read_payloads(self._await(x)))
       for key, x in (self._pending | merged).items()
     }
 

@@ -162,19 +162,24 @@ class Reuse(enum.Enum):
   """
 
   NOTHING = ()
-  VERSION = (0,)
   ORIGIN = (1,)
 
 
-def choose_reuse(dtypes: Iterable[np.dtype], is_in_place: bool) -> Reuse:
+def choose_reuse(dtypes: Iterable[np.dtype]) -> Reuse:
   """Returns what to reuse for a fragment whose leaves have these types.
 
-  The origin of f32 leaves is the anchors, which others still read. If the loop
-  waits for the result, a download thread prepares a copy of the version.
+  The origin of f32 leaves is the anchors, which others still read.
   """
-  if any(dtype != np.float32 for dtype in dtypes):
-    return Reuse.ORIGIN
-  return Reuse.VERSION if is_in_place else Reuse.NOTHING
+  is_narrow = any(dtype != np.float32 for dtype in dtypes)
+  return Reuse.ORIGIN if is_narrow else Reuse.NOTHING
+
+
+def _find_unmerged(
+  own: jax.Array, origin: jax.Array, sent: jax.Array, is_merged: jax.Array
+) -> jax.Array:
+  """Returns the work in the values `own` that no version has."""
+  work = own.astype(jnp.float32) - origin
+  return jnp.where(is_merged, work + sent, work)
 
 
 @compiling.divide_by_shape
@@ -183,9 +188,8 @@ def rebaser(
 ) -> jax.stages.Wrapped:
   """Jitted: (version, origin, params, update, is_merged) -> f32 parameters.
 
-  They are the version plus all work that is not merged; see `unmerged`. It is
-  one pass, and `params` may have any float type. Computing the terms without
-  `params` in advance would round differently than stored runs did.
+  They are the version plus all work that is not merged. It is one pass, and
+  `params` may have any float type.
   """
 
   def rebase(
@@ -198,14 +202,39 @@ def rebaser(
     def add_work(
       new: jax.Array, sent: jax.Array, old: jax.Array, own: jax.Array
     ) -> jax.Array:
-      work = own.astype(jnp.float32) - old
-      return new + jnp.where(is_merged, work + sent, work)
+      return new + _find_unmerged(own, old, sent, is_merged)
 
     rows = BlockRows(codec, tuple(x.shape for x in params), shardings)
     return rows.combine(add_work, version, update, origin, params)
 
   jit = compiling.choose_jit(codec)
   return jit(rebase, out_shardings=shardings, donate_argnums=reuse.value)
+
+
+@compiling.divide_by_shape
+def change_finder(codec: Codec, shardings: Shardings) -> jax.stages.Wrapped:
+  """Jitted: (version, origin, like, update, is_merged) -> a change.
+
+  Adding it to any parameters gives the result of `rebaser`, up to rounding,
+  because that is symmetric in the version and the parameters. It has the types
+  of the scalars `like`.
+  """
+
+  def find_change(
+    version: Pieces,
+    origin: Pieces,
+    like: Pieces,
+    update: Payload,
+    is_merged: jax.Array,
+  ) -> Pieces:
+    def find(new: jax.Array, sent: jax.Array, old: jax.Array) -> jax.Array:
+      return _find_unmerged(new, old, sent, is_merged)
+
+    rows = BlockRows(codec, tuple(x.shape for x in version), shardings)
+    pairs = zip(rows.combine(find, version, update, origin), like, strict=True)
+    return tuple(x.astype(y.dtype) for x, y in pairs)
+
+  return compiling.choose_jit(codec)(find_change, out_shardings=shardings)
 
 
 @compiling.divide_by_shape

@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 
 from ddiloco.engine.learner import kernels
-from ddiloco.engine.syncer import stepping
 from tests.algo.arrays import bits, draw, make_codec
 from tests.engine.learner.rounds import Run
 
@@ -56,32 +55,10 @@ def test_the_origin_is_overwritten_unless_a_snapshot_has_it():
 def test_the_rebase_needs_no_temporary_copy(dtype):
   codec, where = make_codec("int4"), jnp.zeros(()).sharding
   x = jax.ShapeDtypeStruct((1024, 96), np.float32, sharding=where)
-  reuse = kernels.choose_reuse([np.dtype(dtype)], is_in_place=True)
+  reuse = kernels.choose_reuse([np.dtype(dtype)])
   own, update = x.update(dtype=dtype), codec.payload_spec((x.shape,))
   rebase = kernels.rebaser(codec, reuse, (where,))
   ((program, inputs),) = rebase.list_calls((x,), (x,), (own,), update, np.True_)
   memory = program.lower(*inputs).compile().memory_analysis()
   assert memory.alias_size_in_bytes == 4 * x.size
   assert memory.temp_size_in_bytes < x.size
-
-
-@pytest.mark.soak
-@pytest.mark.torch
-@pytest.mark.parametrize(
-  "dtypes", [["bfloat16"], ["float32"], ["float16", "float32"]], ids=str
-)
-def test_pytorch_gets_the_bits_of_jax_in_reused_buffers(dtypes, monkeypatch):
-  torch = pytest.importorskip("torch")
-  from ddiloco.loop.pytorch import TorchModel
-
-  monkeypatch.setattr(stepping, "MODEL_BYTES_MIN", 0)
-  leaves = make_leaves(*dtypes)
-  tensors = {  # They are not contiguous.
-    name: torch.from_dlpack(x).T.contiguous().T for name, x in leaves.items()
-  }
-  ours, theirs = Run(leaves), Run(TorchModel(tensors).list_leaves(tensors))
-  for _ in range(6):
-    ours.play(rounds=1)
-    theirs.play(rounds=1)
-    assert bits(theirs.compute.leaves) == bits(ours.compute.leaves)
-  assert 0 < len(theirs.learner._trainer.pieces._buffers._mappings) <= 3
