@@ -60,5 +60,6 @@ def test_the_rebase_needs_no_temporary_copy(dtype):
   rebase = kernels.rebaser(codec, reuse, (where,))
   ((program, inputs),) = rebase.list_calls((x,), (x,), (own,), update, np.True_)
   memory = program.lower(*inputs).compile().memory_analysis()
-  assert memory.alias_size_in_bytes == 4 * x.size
+  # The origin of f32 leaves is the anchors, which must not be overwritten.
+  assert memory.alias_size_in_bytes == 4 * x.size * (dtype != jnp.float32)
   assert memory.temp_size_in_bytes < x.size
