@@ -36,10 +36,8 @@ class _LateLoss:
 
 
 class _Paced:
-  def __init__(
-    self, model: program.LanguageModel, file: pathlib.Path, step_s: float
-  ):
-    self._model, self._file, self._step_s = model, file, step_s
+  def __init__(self, model: program.LanguageModel, file: pathlib.Path):
+    self._model, self._file = model, file
     self._loss: _LateLoss | None = None
 
   def __getattr__(self, name: str) -> Any:
@@ -54,7 +52,7 @@ class _Paced:
     state, metrics = self._model.step(state, batch, clock)
     dispatched_s = time.monotonic()
     ended_s = self._loss.ready_s if self._loss else dispatched_s
-    ready_s = max(dispatched_s, ended_s) + self._step_s
+    ready_s = max(dispatched_s, ended_s) + STEP_S
     self._loss = _LateLoss(metrics["loss"], ready_s)
     with self._file.open("a") as file:
       print(ended_s, dispatched_s, time.thread_time(), file=file)
@@ -64,9 +62,8 @@ class _Paced:
 def build(config: Config, learner: int | None, *, cache_dir: str) -> _Paced:
   """The program, which writes its times into the cache folder."""
   file = pathlib.Path(cache_dir, f"step_times.{jax.process_index()}.txt")
-  step_s = float(config.options.get("step_s", STEP_S))
   model = program.build(config, learner, cache_dir=cache_dir)
-  return _Paced(model, file, step_s)
+  return _Paced(model, file)
 
 
 def read_times(workdir: pathlib.Path) -> np.ndarray:

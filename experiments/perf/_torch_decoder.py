@@ -1,4 +1,4 @@
-"""The decoder of the ablations and its train step, in eager PyTorch.
+"""The built-in decoder and its train step, in PyTorch.
 
 It is written as one would for speed: with joint projections, PyTorch's own
 attention and norms, and the fused AdamW.
@@ -47,7 +47,8 @@ class _Block(nn.Module):
     self.heads = model.heads
     exponents = -torch.arange(0, model.head_width, 2) / model.head_width
     angles = torch.arange(length)[:, None] * model.rope_base**exponents
-    self.cos, self.sin = angles.cos(), angles.sin()
+    self.cos = nn.Buffer(angles.cos(), persistent=False)
+    self.sin = nn.Buffer(angles.sin(), persistent=False)
 
   def rotate(self, x: torch.Tensor) -> torch.Tensor:
     first, second = x.chunk(2, -1)
@@ -71,8 +72,11 @@ class _Block(nn.Module):
     return x + self.down(functional.gelu(gate, approximate="tanh") * up)
 
 
-class _Decoder(nn.Module):
+class Decoder(nn.Module):
+  """The built-in decoder with its default options."""
+
   def __init__(self, params: _Params, model: ModelConfig, length: int) -> None:
+    """Copies the parameters of a model for sequences of that length."""
     super().__init__()
     self.embedding = nn.Parameter(torch.tensor(params["embedding"]))
     blocks = (_Block(x, model, length) for x in params["blocks"].values())
@@ -80,9 +84,14 @@ class _Decoder(nn.Module):
     self.layers = nn.Sequential(*blocks, final_norm)
     self.scale = model.width**0.5
 
-  def forward(self, tokens: torch.Tensor) -> torch.Tensor:
+  def decode(self, tokens: torch.Tensor) -> torch.Tensor:
+    """Returns the last activations."""
     x = functional.embedding(tokens, self.embedding) * self.scale
-    return self.layers(x) @ self.embedding.T
+    return self.layers(x)
+
+  def forward(self, tokens: torch.Tensor) -> torch.Tensor:
+    """Returns the logits."""
+    return self.decode(tokens) @ self.embedding.T
 
 
 def make_step(
@@ -91,7 +100,7 @@ def make_step(
   """Returns a function that takes a step on one thread, and gives its loss."""
   torch.set_num_threads(1)
   inner, batch = config.inner, torch.tensor(tokens, dtype=torch.long)
-  decoder = _Decoder(params, config.model, config.data.sequence_length)
+  decoder = Decoder(params, config.model, config.data.sequence_length)
   optimizer = torch.optim.AdamW(
     decoder.parameters(),
     inner.learning_rate,

@@ -4,7 +4,6 @@ After a colon, the variant:
 
   sleeping  steps of 0.1 s that compute nothing, 0.5 M parameters (default)
   model     a decoder of 0.5 M parameters on real text
-  timed     the quickstart's model, with its train steps timed
 
   ddiloco local --config=perf:sleeping --workdir=runs/sleeping
 """
@@ -29,11 +28,8 @@ def get_config(kind: str = "sleeping") -> ml_collections.ConfigDict:
     config.learners.batch_size = (4,)
     config.stop.rounds = 100_000  # the benchmark stops it
     return config
-  if kind == "timed":
-    config.program = "experiments.perf.timed:build"
-    return config
   if kind != "sleeping":
-    raise ValueError(f"{kind!r}: choose sleeping, model or timed")
+    raise ValueError(f"{kind!r}: choose sleeping or model")
   config.program = "experiments.perf.sleeping:build"
   config.options = ml_collections.ConfigDict({"step_s": 0.1, "params": 500_000})
   config.sync.num_fragments = 8

@@ -1,7 +1,7 @@
 """Compares what a host pays with ddiloco and with torchft, for a real model.
 
   pip install '.[torch]' && make .venv/torchft  # needs python3.13
-  python -m experiments.perf.peer_hosts [--output=peer_hosts.json]
+  python -m experiments.perf.peer_hosts [--pauses_only] [--output=FILE]
 
 Two hosts train the bf16 PyTorch tensors of SmolLM2-135M, or of its LoRA
 adapters of rank 8. A step adds noise to a sixteenth of each tensor and then
@@ -26,20 +26,24 @@ because it has no build for 3.14.
 - Bytes are all that a host's processes write and read. What a host of torchft
   reads is taken from what its peer writes.
 
+`--pauses_only` turns the warm-up off, does not wait for the end, and gives only
+the pauses. It takes about five minutes instead of twenty.
+
 The published figures are from one run on an otherwise idle machine. torchft's
 pause includes waiting for its peer, and changes by up to 60% between runs.
-
-For the model, our pause is mostly copies, during which the loops share the
-cores with the syncer. For the adapters, it is mostly calls of PyTorch for each
-tensor. Three syncs include only some full versions.
+Ours should be at most 0.4 of it, and the aim is 0.2.
+The loops share the cores with the syncer. Three syncs include only some full
+versions.
 """
 
 import contextlib
 import pathlib
+import time
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 import numpy as np
+from absl import flags
 from msgspec.structs import replace
 
 import ddiloco
@@ -48,10 +52,14 @@ from experiments.perf import _hosts, _torchft
 from experiments.perf._hosts import INTERVAL, Host, Job, Mark, Model
 from experiments.perf.targets import Table, Target, command
 
+_PAUSES_ONLY = flags.DEFINE_bool(
+  "pauses_only", False, "Measure only the pauses, without the warm-up of H."
+)
 _HOSTS = 2
 # The run's age lags behind its rounds by the steps that are not merged yet.
 _STEADY_ROUND = Config().sync.warmup_steps + INTERVAL
 _PAUSE, _PAUSE_CPU = "pause per sync, s", "pause per sync, CPU s"
+_RATIOS = {_PAUSE: ("pause", 0.4), _PAUSE_CPU: ("the pause's CPU time", 1)}
 _WARMUP = "in the warm-up: "
 _WRITTEN = "written, bits per synced parameter"
 _READ = "read, bits per synced parameter"
@@ -76,21 +84,28 @@ _CASES = (
 def _run(
   system: str, case: _Case, folder: pathlib.Path
 ) -> list[dict[str, float]]:
-  """Returns each host's figures, beginning with the one that writes most."""
+  """Returns each host's figures; if known, the active syncer's come first."""
   with contextlib.ExitStack() as stack:
     place = str(folder / "run")
     if system == "torchft":
       place, _ = stack.enter_context(_torchft.run_lighthouse(_HOSTS, 30))
+    is_short = _PAUSES_ONLY.value
     steady = _STEADY_ROUND if system == "ddiloco" else 2 * INTERVAL
+    steady = INTERVAL if is_short else steady
     rounds = INTERVAL, steady + case.syncs * INTERVAL
     job = Job(system, case.model, str(folder), place, case.step_s, *rounds)
+    job = replace(job, warms_up=not is_short)
     hosts = []
     for m in range(_HOSTS):
       own = replace(job, learner=m, hosts=_HOSTS, steady_round=steady)
       hosts.append(Host(own))
       stack.callback(hosts[-1].close)
-    marks = _hosts.await_phase(hosts, "left")
+    marks = _hosts.await_phase(hosts, "trained" if is_short else "left")
+    if is_short:  # The syncer is killed next, and must have logged its rounds.
+      time.sleep(2 * Config().live.tape_flush_s)
   count = _read_syncs(place) if system == "ddiloco" else lambda t: t / INTERVAL
+  if is_short:
+    return [_summarize_pauses(x, count) for x in marks]
   columns = [_summarize(x, count, case.model.count_params()) for x in marks]
   return sorted(columns, key=lambda column: -column[_WRITTEN])
 
@@ -99,6 +114,18 @@ def _read_syncs(run: str) -> _CountSyncs:
   table = ddiloco.load_tables(run).rounds
   rounds, merges = table["round"], table["fragments"]
   return lambda t: float(np.nansum(merges[rounds <= t])) / INTERVAL
+
+
+def _summarize_pauses(
+  marks: dict[str, Mark], count_syncs: _CountSyncs
+) -> dict[str, float]:
+  steady, trained = marks["steady"], marks["trained"]
+  syncs = count_syncs(trained.round) - count_syncs(steady.round)
+  return {
+    "steps per sync": (trained.steps - steady.steps) / syncs,
+    _PAUSE: (trained.pause_s - steady.pause_s) / syncs,
+    _PAUSE_CPU: (trained.pause_cpu_s - steady.pause_cpu_s) / syncs,
+  }
 
 
 def _summarize(
@@ -120,9 +147,7 @@ def _summarize(
     / early_s,
     f"{_WARMUP}all work per step, CPU s": (steady.cpu_s - warm.cpu_s)
     / early_steps,
-    "steps per sync": (trained.steps - steady.steps) / syncs,
-    _PAUSE: (trained.pause_s - steady.pause_s) / syncs,
-    _PAUSE_CPU: (trained.pause_cpu_s - steady.pause_cpu_s) / syncs,
+    **_summarize_pauses(marks, count_syncs),
     "all work per sync, CPU s": (trained.cpu_s - steady.cpu_s) / syncs,
     "end, CPU s": left.cpu_s - trained.cpu_s,
     "memory added to the loop, GB": peak / 1e9,
@@ -140,16 +165,21 @@ def _measure(folder: pathlib.Path) -> Iterator[Target | Table]:
     theirs = {
       row: (first[row] + second[row]) / 2 for row in first if _WARMUP not in row
     }
-    theirs[_READ] = theirs[_WRITTEN]
+    ours = "ddiloco, first host", "ddiloco, second host"
+    if not _PAUSES_ONLY.value:
+      theirs[_READ] = theirs[_WRITTEN]
+      ours = "ddiloco, active syncer", "ddiloco, standby"
     yield [
-      [case.name, "ddiloco, active syncer", "ddiloco, standby", peer],
+      [case.name, *ours, peer],
       *([row, active[row], standby[row], theirs.get(row)] for row in active),
     ]
-    for row, name in (_PAUSE, "pause"), (_PAUSE_CPU, "the pause's CPU time"):
+    for row, (name, bound) in _RATIOS.items():
       ratio = (active[row] + standby[row]) / 2 / theirs[row]
-      yield Target(f"{case.name}: {name}, relative to torchft", ratio, None, 1)
-    yield Target(f"{case.name}: {_WRITTEN}", active[_WRITTEN], at_most=20)
+      title = f"{case.name}: {name}, relative to torchft"
+      yield Target(title, ratio, at_most=bound)
+    if not _PAUSES_ONLY.value:
+      yield Target(f"{case.name}: {_WRITTEN}", active[_WRITTEN], at_most=20)
 
 
 if __name__ == "__main__":
-  command("peer_hosts", _measure)
+  command("peer_hosts", _measure, lambda: "pauses" * _PAUSES_ONLY.value)

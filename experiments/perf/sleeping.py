@@ -29,6 +29,20 @@ class _Loss:
     return 0.0
 
 
+class SleepingDevice:
+  """Takes steps of a fixed time one after the other, as an accelerator does."""
+
+  def __init__(self, step_s: float):
+    """Takes the time of a step."""
+    self._step_s = step_s
+    self._end_s = 0.0  # of the last dispatched step
+
+  def dispatch(self) -> _Loss:
+    """Queues a step, and returns its loss."""
+    self._end_s = max(time.monotonic(), self._end_s) + self._step_s
+    return _Loss(self._end_s)
+
+
 @jax.jit
 def _shrink(params: _Params) -> _Params:
   return {name: 0.999 * tensor for name, tensor in params.items()}
@@ -38,9 +52,8 @@ class _Sleeper:
   """Its state is its parameters, and a batch is a number of tokens."""
 
   def __init__(self, config: Config, learner: int | None):
-    self._step_s = float(config.options.get("step_s", 0.1))
+    self._device = SleepingDevice(float(config.options.get("step_s", 0.1)))
     self._size = int(config.options.get("params", 500_000)) // _TENSORS
-    self._end_s = 0.0  # of the last dispatched step
     self.samples_per_step = 0
     if learner is not None:
       self.samples_per_step = learner_value(config.learners.batch_size, learner)
@@ -66,8 +79,7 @@ class _Sleeper:
   def step(
     self, state: _Params, batch: int, clock: int
   ) -> tuple[_Params, dict[str, _Loss]]:
-    self._end_s = max(time.monotonic(), self._end_s) + self._step_s
-    return _shrink(state), {"loss": _Loss(self._end_s)}
+    return _shrink(state), {"loss": self._device.dispatch()}
 
 
 def build(

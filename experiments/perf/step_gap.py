@@ -13,11 +13,6 @@ for each process. The model is narrow, and its loss is held back as if an
 accelerator computed one step after the other, for 0.84 s each. Each process
 needs an idle core. The network between real hosts, an accelerator's launch
 latency and its time for commits and updates are not included.
-
-A second run has one process, steps of 10 ms and the default 24 fragments. Its
-idle time is the share by which the steps take longer than that. The cause is
-the work for a round after every step, in the learner and in the syncer, which
-share two logical CPUs. A smaller `sync.num_fragments` reduces it.
 """
 
 import pathlib
@@ -34,10 +29,9 @@ from experiments.perf.targets import Target, command
 
 _HOSTS = flags.DEFINE_integer("hosts", 2, "Processes of the learner.", 1)
 _ROUNDS, _MEASURED_STEPS = 48, 40
-_SHORT_STEP_S, _SHORT_STEPS = 0.01, 1000
 
 
-def _run(workdir: pathlib.Path, hosts: int, **changes: object) -> None:
+def _run(workdir: pathlib.Path, hosts: int) -> None:
   keys = {
     "program": "experiments.perf._paced:build",
     "merge.rule": "rda",
@@ -62,7 +56,7 @@ def _run(workdir: pathlib.Path, hosts: int, **changes: object) -> None:
     "live.restart_limit": 0,
     "stop.tokens": 0,
     "stop.rounds": _ROUNDS,
-  } | changes
+  }
   subprocess.run(
     [sys.executable, "-m", "ddiloco._launch.local", "--config=quickstart"]
     + [f"--workdir={workdir}"]
@@ -73,25 +67,7 @@ def _run(workdir: pathlib.Path, hosts: int, **changes: object) -> None:
 
 
 def measure(folder: pathlib.Path) -> Iterator[Target]:
-  """The gaps between long steps, and between short ones."""
-  yield from _measure_long(folder / "long")
-  yield _measure_short(folder / "short")
-
-
-def _measure_short(folder: pathlib.Path) -> Target:
-  keys = {
-    "options": {"step_s": _SHORT_STEP_S},
-    "sync.num_fragments": 24,
-    "sync.interval_steps": 24,
-    "stop.rounds": _SHORT_STEPS + 200,
-  }
-  _run(folder / "run", 1, **keys)
-  dispatched_s = _paced.read_times(folder)[1, -_SHORT_STEPS:, 0]
-  idle = 100 * (1 - _SHORT_STEP_S / np.diff(dispatched_s).mean())
-  return Target("idle time with steps of 10 ms, %", idle, at_most=10)
-
-
-def _measure_long(folder: pathlib.Path) -> Iterator[Target]:
+  """The gaps between the steps."""
   _run(folder / "run", _HOSTS.value)
   times_ms = 1e3 * _paced.read_times(folder)[:, -_MEASURED_STEPS:]
   ended, dispatched, cpu = times_ms

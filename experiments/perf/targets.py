@@ -6,6 +6,7 @@ import pathlib
 import platform
 import re
 import statistics
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterable
@@ -15,6 +16,7 @@ from absl import app, flags
 
 from ddiloco.engine.version import code_version
 from ddiloco.live.run.workdir import cores
+from ddiloco.report import folders
 from experiments._runner.pages import table
 
 OUTPUT = flags.DEFINE_string("output", "", "File for the results, as JSON.")
@@ -22,7 +24,8 @@ PUBLISH = flags.DEFINE_bool(
   "publish", False, "Store the results in the checkout, and update the page."
 )
 HERE = pathlib.Path(__file__).parent
-_FIRST = "peer_hosts", "large_host", "peers", "loop", "cores"  # on the page
+# The order of the page's first sections.
+_FIRST = "accelerator", "peer_hosts", "large_host", "peers", "cores"
 
 
 class Target(NamedTuple):
@@ -86,7 +89,10 @@ def median_s(job: Callable[[], Any], times: int = 7) -> float:
 
 
 def _collect(measured: Iterable[Target | Table]) -> dict[str, Any]:
-  """The results as they are stored: figures by key, and the keys' titles."""
+  """The results as they are stored: figures by key, and the keys' titles.
+
+  Tables with the same head become one.
+  """
   targets, tables, titles = [], [], {}
   for item in measured:
     if isinstance(item, Target):
@@ -95,9 +101,12 @@ def _collect(measured: Iterable[Target | Table]) -> dict[str, Any]:
       targets.append(item._asdict())
     else:
       titles.update(x for row in item for x in row if isinstance(x, Label))
-      tables.append(
-        [[x.key if isinstance(x, Label) else x for x in row] for row in item]
+      head, *rows = (
+        [x.key if isinstance(x, Label) else x for x in row] for row in item
       )
+      if not any(x[0] == head for x in tables):
+        tables.append([head])
+      next(x for x in tables if x[0] == head).extend(rows)
   return {"targets": targets, "tables": tables, "titles": titles}
 
 
@@ -129,33 +138,39 @@ def _drop_baseline(results: dict[str, Any]) -> dict[str, Any]:
   }
 
 
+def _describe_results(path: pathlib.Path) -> str:
+  """The tables of a results file, and where they were measured."""
+  results = _drop_baseline(json.loads(path.read_text("utf-8")))
+  where = f" on {results['machine']}" if "machine" in results else ""
+  return (
+    f"{_tabulate(results, ('', 'measured'))}\n"
+    f"Measured with version `{results['code_version']}`{where} "
+    f"([raw results](results/{path.name})).\n\n"
+  )
+
+
 def page() -> str:
   """The page of all published results, each below its module's docstring."""
   parts = [
     "# Speed\n\n"
-    "These figures are from two logical CPUs, without an accelerator. The "
-    "machines are\nshared, so times differ by up to a quarter between runs.\n\n"
+    "Unless a table names a GPU, these figures are from two logical CPUs. The "
+    "machines\nare shared, so times differ by up to a quarter between runs.\n\n"
     "Each section names the machine and the version of the code. `cores` and\n"
     "`training` used JAX 0.10.2, which is older than the required one. The\n"
     "[glossary](../../docs/explanation/glossary.md) explains the terms.\n"
   ]
-  names = {x.stem for x in HERE.glob("results/*.json")}
-  for name in *_FIRST, *sorted(names - {*_FIRST}):
-    path = HERE / "results" / f"{name}.json"
-    source = (HERE / f"{path.stem}.py").read_text("utf-8")
+  files: dict[str, list[pathlib.Path]] = {name: [] for name in _FIRST}
+  for path in HERE.glob("results/*.json"):
+    files.setdefault(path.name.partition(".")[0], []).append(path)
+  for name in *_FIRST, *sorted(files.keys() - {*_FIRST}):
+    source = (HERE / f"{name}.py").read_text("utf-8")
     about = ast.get_docstring(ast.parse(source))
     about = re.sub(r"\n  (?=python |pip )", "\n    ", about)
-    results = _drop_baseline(json.loads(path.read_text("utf-8")))
-    where = f" on {results['machine']}" if "machine" in results else ""
-    version = (
-      f"Measured with version `{results['code_version']}`{where} "
-      f"([raw results](results/{path.name}))."
-    )
     title, _, method = about.partition("\n\n")
-    figures = _tabulate(results, ("", "measured"))
+    figures = "".join(map(_describe_results, sorted(files[name])))
+    figures = figures or "No results have been published.\n\n"
     parts.append(
-      f"## {path.stem}\n\n{title}\n\n{figures}\n{version}\n\n"
-      f"How to measure it:\n\n{method}\n"
+      f"## {name}\n\n{title}\n\n{figures}How to measure it:\n\n{method}\n"
     )
   return "\n".join(parts)
 
@@ -169,23 +184,53 @@ def _describe_machine() -> str:
   return f"{cores()} logical CPUs of {model}"
 
 
-def command(name: str, measure: Measure) -> None:
-  """Runs a benchmark in a folder of its own; prints, and asserts nothing."""
+def _write(path: pathlib.Path, results: dict[str, Any]) -> None:
+  content = json.dumps(results, indent=1) + "\n"
+  folders.write_atomically(path.resolve(), content.encode())
+
+
+def _check_output(path: pathlib.Path) -> None:
+  if not path.parent.is_dir() or (path.exists() and not path.is_file()):
+    raise app.UsageError("give --output=FILE, in an existing folder")
+  beginning = folders.match_json("code_version", "targets", "tables")
+  if folders.is_foreign(path, beginning):
+    raise app.UsageError(
+      f"--output={path} holds no results of a benchmark, and would be "
+      "replaced. Move it away, or name another file."
+    )
+
+
+def command(
+  name: str, measure: Measure, get_part: Callable[[], str] = str
+) -> None:
+  """Runs a benchmark in a folder of its own; prints, and asserts nothing.
+
+  The output file gets each result as it arrives. If the flags select a part of
+  the benchmark that is published in a file of its own, `get_part` names it.
+  """
 
   def main(argv: list[str]) -> None:
-    if argv[1:] or not pathlib.Path(OUTPUT.value).parent.is_dir():
+    if argv[1:]:
       raise app.UsageError("give --output=FILE, in an existing folder")
+    if output := OUTPUT.value and pathlib.Path(OUTPUT.value):
+      _check_output(output)
     # A benchmark may bind this process to one core, so the machine comes first.
-    results = {"code_version": code_version(), "machine": _describe_machine()}
+    origin = {"code_version": code_version(), "machine": _describe_machine()}
+    measured, begun_s = [], time.monotonic()
     with tempfile.TemporaryDirectory() as folder:
-      measured = list(measure(pathlib.Path(folder)))
-    results |= _collect(measured)
+      for item in measure(pathlib.Path(folder)):
+        measured.append(item)
+        row = item.row()[:2] if isinstance(item, Target) else item[-1]
+        cells = (shown(x.title if isinstance(x, Label) else x) for x in row)
+        progress = f"{time.monotonic() - begun_s:.0f} s: {' | '.join(cells)}"
+        print(progress, file=sys.stderr)
+        if output:
+          _write(output, origin | _collect(measured))
+    results = origin | _collect(measured)
     print(text(results))
-    written = json.dumps(results, indent=1) + "\n"
-    if OUTPUT.value:
-      pathlib.Path(OUTPUT.value).write_text(written, "utf-8")
     if PUBLISH.value:
-      (HERE / "results" / f"{name}.json").write_text(written, "utf-8")
+      stem = ".".join(filter(None, (name, get_part())))
+      _write(HERE / "results" / f"{stem}.json", results)
       (HERE / "README.md").write_text(page(), "utf-8")
 
   app.run(main)

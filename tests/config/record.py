@@ -34,7 +34,7 @@ VARIANTS = {
   ),
   "flagship": ("emulated", "sites"),
   "parity": ("data_parallel", "decoupled", "int4_up", "int4_both"),
-  "perf": ("sleeping", "model", "timed"),
+  "perf": ("sleeping", "model"),
   "scavenging": ("growing", "fixed"),
   "tpu": ("first_run", *presets.PRESETS),
   "gemma": [name for name in presets.PRESETS if name.startswith("gemma")],

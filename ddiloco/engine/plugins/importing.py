@@ -44,7 +44,6 @@ _SHIPPED: Mapping[str, tuple[str, ...]] = {
     "experiments.byo_flax.model:build",
     "experiments.byo_jax.model:build",
     "experiments.perf.sleeping:build",
-    "experiments.perf.timed:build",
   ),
   "data.source": (
     "experiments.finetune.data:replies",
