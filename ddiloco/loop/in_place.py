@@ -1,7 +1,9 @@
 """Moves the pieces of leaves that are changed in place, as in PyTorch."""
 
+import collections
 import functools
-import threading
+import math
+import weakref
 from collections.abc import Callable, MutableSequence, Sequence
 from typing import cast
 
@@ -9,15 +11,51 @@ import jax
 import numpy as np
 from jax.sharding import Sharding
 
+from ddiloco.algo import partition
 from ddiloco.algo.packing import Packing
 from ddiloco.engine.arrays.placing import put
 from ddiloco.engine.learner.background import Addition, LatePieces
-from ddiloco.engine.syncer.stepping import BufferPool
 from ddiloco.loop.leaves import Leaf, Transfers
 from ddiloco.loop.pieces import Arrays, LeafPieces
 
 _F32 = np.dtype(np.float32)
+_SPARE_FRAGMENTS = 2  # A step may send one fragment, and apply another.
 _describe = functools.lru_cache(maxsize=1024)(jax.ShapeDtypeStruct)
+
+
+class _Recycler:
+  """Allocates arrays in memory that earlier ones of their size have left.
+
+  New pages would take three times as long as the copy that fills them. Any
+  thread may call it, and an array may be freed at any time, so it has no lock.
+  """
+
+  def __init__(self, spare_bytes_max: int) -> None:
+    self._spare_bytes_max = spare_bytes_max
+    self._spares = collections.defaultdict[int, list[np.ndarray]](list)
+
+  def allocate(self, specs: Sequence[jax.ShapeDtypeStruct]) -> list[np.ndarray]:
+    """Returns uninitialized arrays."""
+    return [
+      np.ndarray(x.shape, x.dtype, self._lend(math.prod(x.shape), x.dtype))
+      for x in specs
+    ]
+
+  def _lend(self, count: int, dtype: np.dtype) -> np.ndarray:
+    size = count * dtype.itemsize
+    try:
+      block = self._spares[size].pop()
+    except IndexError:
+      block = partition.allocate((size,), np.uint8)
+    # Every view of the memory has this array as its base, and keeps it alive.
+    lent = np.frombuffer(block.data, np.uint8)
+    weakref.finalize(lent, self._take_back, block)
+    return lent
+
+  def _take_back(self, block: np.ndarray) -> None:
+    spare = sum(size * len(x) for size, x in list(self._spares.items()))
+    if spare + block.size <= self._spare_bytes_max:
+      self._spares[block.size].append(block)
 
 
 class InPlacePieces(LeafPieces):
@@ -31,21 +69,17 @@ class InPlacePieces(LeafPieces):
   def __init__(self, packing: Packing, homes: Sequence[Sharding]) -> None:
     """See `LeafPieces`."""
     super().__init__(packing, homes)
-    layout = packing.layout
-    sizes = map(layout.fragment_bytes, range(layout.num_fragments))
-    self._buffers, self._lock = BufferPool(sum(sizes)), threading.Lock()
+    sizes = (
+      _F32.itemsize * sum(map(math.prod, packing.shapes(p)))
+      for p in range(packing.layout.num_fragments)
+    )
+    self._allocate = _Recycler(_SPARE_FRAGMENTS * max(sizes)).allocate
 
   def _describe(
     self, p: int, leaves: Sequence[Leaf]
   ) -> list[jax.ShapeDtypeStruct]:
     dtypes = self._packing.list_dtypes(p, self.dtypes(p, leaves))
     return list(map(_describe, self._packing.shapes(p), dtypes, strict=True))
-
-  def _allocate(
-    self, specs: Sequence[jax.ShapeDtypeStruct]
-  ) -> list[np.ndarray]:
-    with self._lock:
-      return self._buffers.allocate(specs)
 
   def _get_transfers(self, p: int, leaves: Sequence[Leaf]) -> Transfers:
     return cast(Transfers, leaves[self._pieces[p][0].tensor].transfers)
