@@ -48,6 +48,7 @@ class Progress:
     self._formatter = Formatter(config, workdir)
     self._losses = LossTracker(workdir, config.sync.interval_steps)
     self._said: set[tuple[str, int | None]] = set()  # problems that still hold
+    self._has_asked_for_cores = False
     self._starting_due_s = self._begun_s
     self._view: View | None = None  # the newest
     # The steps that the heartbeats count, and when that number last changed.
@@ -76,6 +77,7 @@ class Progress:
     if steps != self._steps:
       self._steps, self._stepped_s = steps, now_s
     self._warn_of_learners(view)
+    self._warn_of_cores(view)
     self._losses.note(view.commit)
     self._formatter.note(view.commit, now_s)
     if now_s - self._losses_s >= _LOSSES_EVERY_S:
@@ -122,6 +124,12 @@ class Progress:
       if identity not in self._said:
         self.say(f"warning: {problem.text}")
     self._said = set(found)
+
+  def _warn_of_cores(self, view: View) -> None:
+    if not self._has_asked_for_cores:
+      for problem in health.find_shortage(view.leases.values(), view.commit):
+        self._has_asked_for_cores = True
+        self.say(f"warning: {problem.text}")
 
   def _warn_of_losses(self) -> None:
     for text in self._losses.find_new_warnings():

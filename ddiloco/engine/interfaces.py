@@ -378,3 +378,25 @@ class Compute(Protocol):
 
   def bytes(self, learner: int) -> SnapshotLayout:
     """Returns the byte layout that `arrays_receiver` expects."""
+
+
+class Host(NamedTuple):
+  """What a process may use of its machine."""
+
+  cores: int  # that it may run on
+  quota: float  # of its cgroup, in cores
+  threads: int  # that it computes with
+  busy_ns: int  # the CPU time of all processes on those cores so far
+
+
+class Cpu(Protocol):
+  """The CPU clocks of a live process."""
+
+  def read_process_ns(self) -> int:
+    """Returns the CPU time of all its threads."""
+
+  def read_thread_ns(self) -> int:
+    """Returns the CPU time of the calling thread."""
+
+  def read_host(self) -> Host:
+    """Reads a few files, so it is not for every round."""

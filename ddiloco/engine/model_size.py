@@ -11,6 +11,8 @@ _LARGE_FRAGMENT_BYTES = 8 << 20  # takes 0.1 s in one request to a bucket
 # Below these sizes of a model, its outer state is cheaper to write in every
 # round than to recompute. A loop's syncer shares the uplink of its learner.
 DEFERRED_BYTES, _DEFERRED_LOOP_BYTES = 8 << 20, 1 << 20
+# In a smaller fragment, a merge's threads cost more CPU time than they save.
+THREADS_FROM_VALUES = 1 << 21
 
 
 def is_large(config: Config, model_bytes: int) -> bool:

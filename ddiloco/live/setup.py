@@ -23,6 +23,7 @@ from ddiloco.engine.objects import STATE_PART_BYTES
 from ddiloco.engine.ports import Job
 from ddiloco.engine.version import code_version
 from ddiloco.live.children import on_signals
+from ddiloco.live.cpu import ProcessCpu
 from ddiloco.live.driver import Driver, Observe, run_job
 from ddiloco.live.log import logger
 from ddiloco.live.run import reader
@@ -133,6 +134,7 @@ class Setup:
       now_ns=time.monotonic_ns,
       model_bytes=_model_bytes(self.compute),
       state_part_bytes=self.state_part_bytes,
+      cpu=ProcessCpu(),
     )
 
 

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ddiloco.config import Config, codecs
-from ddiloco.live import memory
+from ddiloco.live import cpu, memory
 from ddiloco.live.log import logger
 from ddiloco.loop.leaves import Leaves, Tree, dtype_of
 from ddiloco.loop.observers import LoopStep, Observer
@@ -23,11 +23,8 @@ _ROUND_BYTES = 48  # that a syncer needs for each value of the round's fragment
 _TRIMMED_FROM_BYTES = 1 << 27  # of a model; else new pages cost too much
 _TRIMS_AN_INTERVAL = 8
 _RELEASED_FROM_BYTES = 1 << 20
-# The folder of each version of cgroups, its limit, and its anonymous memory.
-_CGROUPS = {
-  "": ("sys/fs/cgroup", "memory.max", "anon"),
-  "memory": ("sys/fs/cgroup/memory", "memory.limit_in_bytes", "total_rss"),
-}
+# A cgroup's limit and its anonymous memory, in version 2 and 1.
+_CGROUP_FIELDS = ("memory.max", "anon"), ("memory.limit_in_bytes", "total_rss")
 
 
 class Need(NamedTuple):
@@ -101,23 +98,17 @@ def measure_available(root: pathlib.Path = pathlib.Path("/")) -> int | None:
   found = []
   with contextlib.suppress(OSError, ValueError):
     found.append(1024 * _read_field(root / "proc/meminfo", "MemAvailable:"))
-    for line in (root / "proc/self/cgroup").read_text().splitlines():
-      _, controller, group = line.split(":", 2)
-      if controller in _CGROUPS:
-        found += _measure_groups(root, controller, group)
+    found += _measure_groups(root)
   return min(found, default=None)
 
 
-def _measure_groups(
-  root: pathlib.Path, controller: str, group: str
-) -> Iterator[int]:
+def _measure_groups(root: pathlib.Path) -> Iterator[int]:
   """Yields what the limits of a cgroup and of its parents leave."""
-  mount, limit, used = _CGROUPS[controller]
-  path = pathlib.Path(group.lstrip("/"))
-  for folder in (root / mount / x for x in (path, *path.parents)):
-    with contextlib.suppress(OSError, ValueError):  # It has no limit.
-      most = int((folder / limit).read_text())
-      yield max(most - _read_field(folder / "memory.stat", used), 0)
+  for folder in cpu.list_cgroups("memory", root):
+    for limit, used in _CGROUP_FIELDS:
+      with contextlib.suppress(OSError, ValueError):  # It has no limit.
+        most = int((folder / limit).read_text())
+        yield max(most - _read_field(folder / "memory.stat", used), 0)
 
 
 def _read_field(path: pathlib.Path, name: str) -> int:

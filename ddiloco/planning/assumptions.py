@@ -10,6 +10,7 @@ import re
 from ddiloco.config import ConfigError
 from ddiloco.config.keys import evaluate
 from ddiloco.config.schema import key
+from ddiloco.protocol import cores
 
 # The source of the default prices, and the date on which it was read.
 PRICES_SOURCE = (
@@ -19,7 +20,7 @@ PRICES_SOURCE = (
   "a typical one within a continent, and was not confirmed in Google's list"
 )
 
-SYNCER_CORES_MAX = 64  # that a plan assumes by itself
+SYNCER_CORES_MAX = cores.CORES_MAX  # that a plan assumes by itself
 # Of an island's link, for a syncer on its machine. The syncer moves the updates
 # of all learners, and full versions too.
 _SYNCER_LINK_SHARE = 0.75
@@ -97,7 +98,7 @@ class Assumptions(Checked):
     "x == 0 or 1e-9 < x < inf",
   )
   syncer_serial_share: float = key(
-    0.12,
+    cores.SERIAL_SHARE,
     "share of a merge's CPU time during which only one core works, which "
     "experiments.perf.cores measures",
     "0 <= x <= 1",

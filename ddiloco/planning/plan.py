@@ -31,6 +31,7 @@ from ddiloco.planning.bandwidth import Traffic
 from ddiloco.planning.chips import Slice
 from ddiloco.planning.goodput import Cluster, Row, describe, simulate
 from ddiloco.planning.island import batch_unit, on_slice
+from ddiloco.protocol.cores import speedup
 from ddiloco.protocol.schedule import make_schedule
 
 _DAY_S = 86_400.0
@@ -149,7 +150,7 @@ class Setting:
 
   def _on_all_cores(self, core_s: float) -> float:
     cores = self.assumed.syncer_cores or SYNCER_CORES_MAX
-    return core_s / rounds_lib.speedup(cores, self.assumed.syncer_serial_share)
+    return core_s / speedup(cores, self.assumed.syncer_serial_share)
 
   @functools.cached_property
   def rounds(self) -> list[rounds_lib.Round]:

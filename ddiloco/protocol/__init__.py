@@ -9,6 +9,7 @@ rounds, and `evaluation` when and how islands evaluate the merged model.
 
 The pace of the rounds is fitted to the network. Learners measure their
 synchronizations (`timing`), and the syncer derives the pace (`throttle`).
+`cores` says what a syncer needs if its own computing sets that pace.
 
 A learner predicts the last step boundary from which an update will still be
 merged. It uses three values:

@@ -431,6 +431,7 @@ class Lease(Frozen, omit_defaults=True):
   # The newest rejected update of each learner that the next round lacks.
   rejected: tuple[Refused, ...] = ()
   rejected_round: int = 0
+  shortage: str = ""  # how many cores it needs, if it cannot keep up
 
 
 _Record = TypeVar("_Record")

@@ -143,7 +143,7 @@ def _plot_plan(run: Run) -> charts.Trace:
 
 
 def list_warnings(run: Run) -> list[str]:
-  """Returns what a stretched H has done to the run's limits and schedules."""
+  """Returns what a stretched H has done to the run, and the cores it needed."""
   real = measure(run)
   if real is None or find_cause(run) is None:
     return []
@@ -153,7 +153,8 @@ def list_warnings(run: Run) -> list[str]:
   merges = None
   if run.status is Status.COMPLETED:
     merges = run.verdicts.committed // config.sync.interval_steps
-  return timing.list_consequences(config, real, _get_configured(run), merges)
+  found = timing.list_consequences(config, real, _get_configured(run), merges)
+  return [run.shortage, *found] if run.shortage else found
 
 
 def _get_configured(run: Run) -> int:

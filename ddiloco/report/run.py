@@ -13,7 +13,8 @@ from ddiloco.config.types import Refusal, Status
 from ddiloco.protocol import course as course_lib
 from ddiloco.protocol import data_order, formats, keys, ledger, messages, wire
 from ddiloco.protocol import search as search_lib
-from ddiloco.protocol.messages import Commit, Course, Member
+from ddiloco.protocol.cores import find_shortage
+from ddiloco.protocol.messages import Commit, Course, Lease, Member
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.rules import COMPLETED, Rules, make_rules
 from ddiloco.protocol.schedule import Schedule
@@ -58,6 +59,7 @@ class Run:
   course: Course = Course()  # of the newest commit
   coverage: data_order.Coverage | None = None  # of the training data
   restorable: tuple[int, ...] = ()  # rounds of snapshots and restore points
+  shortage: str = ""  # how many cores the newest syncer needs, if it lacks any
 
   def hits(self) -> Iterator[tuple[int, str, Any]]:
     """Faults that took effect: when, in Unix ns, whose row, and what."""
@@ -175,7 +177,7 @@ def load_with(exchange: Exchange, workdir: pathlib.Path, read: _Read) -> Run:
   if first.genesis.origin:  # its genesis has the old run's settings
     told = course_lib.settings(course.changes)
     changes = {key: pair for key, pair in changes.items() if key not in told}
-  records = (peer.record for peer in peers.read_peers(exchange))
+  records = [peer.record for peer in peers.read_peers(exchange)]
   members = [record for record in records if isinstance(record, Member)]
   order = exchange.get(keys.DATA_ORDER)
   if config.program == OWN_LOOP and (same := peers.find_same_batches(exchange)):
@@ -196,6 +198,7 @@ def load_with(exchange: Exchange, workdir: pathlib.Path, read: _Read) -> Run:
     coverage=data_order.read_coverage(order and order.value, members),
     tokens=last and last.tokens,
     course=course,
+    shortage=find_shortage(x for x in records if isinstance(x, Lease)),
     restorable=tuple(
       numbering.count_rounds(course, t)
       for t, _ in keys.list_complete_snapshots(exchange.list(keys.SNAPSHOTS))

@@ -414,6 +414,16 @@ def test_faulty_learners_are_explained_once_and_stay_in_the_line(
   assert "high latency" not in told
 
 
+def test_a_syncer_that_lacks_cores_is_warned_of_once(progress, capsys):
+  leases = {0: Lease(1, "n", "host", 7, 1, shortage="it needs 3 cores")}
+  progress.update(View(commit=make_commit(6), leases=leases))
+  assert "cores" not in capsys.readouterr().err  # The throttle has ended.
+  for t in (7, 8):
+    commit = make_commit(t, throttle=Throttle(10**9, "syncer"))
+    progress.update(View(commit=commit, leases=leases))
+  assert capsys.readouterr().err.count("warning: it needs 3 cores") == 1
+
+
 def test_the_syncer_says_why_commits_stop(clock, children, quiet):
   for child in children.values():
     running(child)

@@ -22,9 +22,9 @@ from ddiloco.config import (
   island_mesh,
   learner_value,
 )
-from ddiloco.planning import rounds
 from ddiloco.planning.assumptions import SYNCER_CORES_MAX, Assumptions
 from ddiloco.planning.chips import Slice
+from ddiloco.protocol.cores import count_cores, speedup
 from ddiloco.report.formats import GIB, columns, gib, size
 
 _SYSTEM_BYTES = 6 * GIB  # for the system, Python and transfers in flight
@@ -96,11 +96,11 @@ def of_plan(config: Config, slices: Sequence[Slice]) -> Sizes:
 def _count_merging_cores(core_s: float, between_s: float, shards: int) -> float:
   """The cores of each shard, for merges that take one core `core_s` each."""
   serial = Assumptions.syncer_serial_share
-  planned_s = core_s / rounds.speedup(SYNCER_CORES_MAX, serial)
+  planned_s = core_s / speedup(SYNCER_CORES_MAX, serial)
   # Shards take turns, so each has the time of `shards` rounds for a merge.
   slower_s = min(_MERGE_SLOWDOWN * planned_s, shards * between_s)
   allowed_s = max(_MERGE_SHARE * between_s, _QUICK_MERGE_S, planned_s, slower_s)
-  return rounds.count_cores(core_s / allowed_s, serial)
+  return count_cores(core_s / allowed_s, serial)
 
 
 def _offers() -> dict[str, Needs]:

@@ -15,7 +15,7 @@ from ddiloco.engine.data import claims
 from ddiloco.engine.interfaces import SampleOrder
 from ddiloco.engine.learner.evaluation import IslandEvaluator
 from ddiloco.engine.learner.joining import Entry, join_run
-from ddiloco.engine.learner.pace_warnings import PaceWarnings
+from ddiloco.engine.learner.pace_warnings import PaceWarnings, watch_syncer
 from ddiloco.engine.learner.plane import LearnerPlane
 from ddiloco.engine.model_size import defers_state
 from ddiloco.engine.ports import Await, Beside, Job, Pause, Tell
@@ -124,6 +124,8 @@ class LearnerLife:
     yield Tell(event)
     yield Beside(self._watch_commits())
     yield Beside(self._send_heartbeats())
+    if place.cpu is not None:  # A simulated syncer has no cores to count.
+      yield Beside(watch_syncer(place, lambda: self._plane.commits.newest))
     if self._claimer is not None:
       yield Beside(self._claimer.keep_supplied(lambda: self._state))
 

@@ -1,9 +1,17 @@
 """Tells a learner's user what a lasting throttle does to the run."""
 
+from collections.abc import Callable
+
 from ddiloco.config import Config, steerable
-from ddiloco.protocol import course, timing
+from ddiloco.config.types import SECOND_NS
+from ddiloco.engine import jobs, records
+from ddiloco.engine.actor import Place
+from ddiloco.engine.ports import Job, Pause
+from ddiloco.protocol import cores, course, keys, timing
 from ddiloco.protocol import pace as pace_lib
-from ddiloco.protocol.messages import Commit
+from ddiloco.protocol.messages import Commit, Lease
+
+_LOOK_NS, _LOOK_MAX_NS = 2 * SECOND_NS, 60 * SECOND_NS
 
 
 class PaceWarnings:
@@ -38,3 +46,25 @@ class PaceWarnings:
       return []
     self._warned = len(warnings)
     return warnings
+
+
+def watch_syncer(place: Place, get_newest: Callable[[], Commit]) -> Job[None]:
+  """Warns once if the syncer says in its lease that it lacks cores.
+
+  It reads leases only while commits blame the syncer, and ever more rarely.
+  """
+  names = list(map(keys.lease, range(place.config.syncer.shards)))
+  first, wait_ns = place.config.sync.interval_steps, _LOOK_NS
+  while True:
+    yield Pause(wait_ns)
+    commit = get_newest()
+    if not commit.throttle or commit.throttle.cause != "syncer":
+      continue
+    items = yield from place.patient(jobs.get_all(names))
+    leases = (records.read_record(Lease, item) for item in items or ())
+    if text := cores.find_shortage(leases):
+      pace = pace_lib.read_commit(commit)
+      real = timing.compute_interval(pace, commit.round, commit.step_ns, first)
+      place.log.warning("the real H is %d: %s", real, text)
+      return
+    wait_ns = min(wait_ns * 9 // 8, _LOOK_MAX_NS)

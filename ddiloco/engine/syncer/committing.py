@@ -13,6 +13,7 @@ from ddiloco.engine.ports import Job, Ready, side_by_side
 from ddiloco.engine.syncer import storage, upkeep
 from ddiloco.engine.syncer.history import CommitHistory
 from ddiloco.engine.syncer.inbox import UpdateInbox
+from ddiloco.engine.syncer.load import LoadMeter
 from ddiloco.engine.syncer.model import GlobalModel
 from ddiloco.protocol import keys, messages, numbering, wire
 from ddiloco.protocol import rounds as rounds_lib
@@ -43,6 +44,7 @@ class CommitWriter:
     self._before = 0  # this shard's round before that one
     # A job that must end before a commit is created.
     self.before_commit: Callable[[Commit], Job[None]] | None = None
+    self.meter: LoadMeter | None = None  # Only a live syncer has one.
 
   def warm_up(self) -> None:
     """Compiles the merge with the settings of the next round."""
@@ -52,6 +54,8 @@ class CommitWriter:
 
   def merge(self, command: Merge) -> Job[Merged | Work]:
     """Computes a round's versions, and hands them to the storage."""
+    if self.meter is not None:
+      self.meter.begin_round(command.round, self._model.newest)
     due = enumerate(command.counted[0].contributions)
     merges = [self._merge_fragment(command, i, x.fragment) for i, x in due]
     return (yield from self._model.storage.store_round(command.round, merges))
@@ -65,8 +69,9 @@ class CommitWriter:
     outer = self._history.get_outer_settings(t, number)
     yield from self._model.wait_for(p)
     self._model.arrays.steer(outer)
-    fragment = self._model.arrays.merge(t, p, index, merged)
-    yield Ready(fragment)
+    with self._time_merge(p):
+      fragment = self._model.arrays.merge(t, p, index, merged)
+      yield Ready(fragment)
     parts = tuple(self._inbox.get_parts(AnswerId.of(t, x)) for x in merged)
     link = StepLink(
       run_id=self._rules.run_id,
@@ -78,6 +83,11 @@ class CommitWriter:
       round=UNSET if number == t else t,
     )
     return storage.Version(number, fragment, link)
+
+  def _time_merge(self, p: int) -> contextlib.AbstractContextManager[None]:
+    if self.meter is None:
+      return contextlib.nullcontext()
+    return self.meter.time_merge(self._model.refs[p].params_bytes)
 
   def commit(self, commit: Commit) -> Job[Committed]:
     """Creates a commit, unless another syncer has committed its round."""

@@ -173,6 +173,7 @@ class SyncerLife:
         place.log.warning("the lease is left to expire: %s", stall.describe())
       cause = stall.describe() if stuck else ""
       news = silence._asdict()
+      news["shortage"] = running.get_shortage() if running else ""
       if (actor := self.actor) is not None:
         t, rejected = list_rejected(actor.state, actor.rules)
         news |= {"rejected_round": t, "rejected": rejected}

@@ -55,6 +55,7 @@ from ddiloco.algo.partition import Chunk, Grid
 from ddiloco.algo.spectral import Matrices
 from ddiloco.config import CodecConfig, OuterConfig
 from ddiloco.config.codecs import uses
+from ddiloco.engine.model_size import THREADS_FROM_VALUES
 from ddiloco.engine.plugins import merges
 from ddiloco.engine.syncer import stepping
 from ddiloco.engine.syncer.stepping import BufferPool, Stepper, Tensors, Version
@@ -238,8 +239,6 @@ def map_in_threads[Item, Result](
 _CHUNKWISE = ("sgd", "adaptive", "delayed_nesterov")
 # They use a core while another thread waits for Python's lock or for XLA.
 _SPARE_THREADS = 2
-# With fewer values, threads cost more CPU time than they save in waiting.
-_THREADS_FROM_VALUES = 1 << 21
 
 
 class FragmentKind(NamedTuple):
@@ -285,7 +284,7 @@ class FragmentRound:
       self._chunks = partition.divide(shapes, kind.down, kind.grid)
     self._decoder = partition.Decoder(kind.up, shapes, kind.grid)
     self.meter = agreement.Meter(kind.up, shapes, kind.grid)
-    self._is_large = sum(map(math.prod, shapes)) >= _THREADS_FROM_VALUES
+    self._is_large = sum(map(math.prod, shapes)) >= THREADS_FROM_VALUES
     self._warm = False
     merge_specs = self._merger.state_specs._replace(
       adaptation=jax.eval_shape(self._init_adaptation)

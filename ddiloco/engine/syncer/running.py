@@ -21,6 +21,7 @@ from ddiloco.engine.prefetching import Prefetcher
 from ddiloco.engine.startup import Newest
 from ddiloco.engine.syncer import inbox
 from ddiloco.engine.syncer.close_rule import RuleRunner
+from ddiloco.engine.syncer.load import LoadMeter
 from ddiloco.engine.syncer.plane import SyncerPlane
 from ddiloco.engine.watchdog import REST_MAX_NS, IdleMeter, Task, Watchdog
 from ddiloco.protocol import blockages, course, invariants, keys, quorum, status
@@ -306,6 +307,8 @@ def open_run(
   else:
     yield from executor.model.load(newest.commit, newest.digest)
   executor.writer.warm_up()
+  if place.cpu is not None:
+    executor.writer.meter = LoadMeter(place, place.cpu, rules)
   actor = Actor(
     machine=place.machine,
     check=invariants.check_syncer,
@@ -494,6 +497,11 @@ class RunningSyncer:
     for refusal in standing.refusals:
       self._place.log.warning("%s", refusal)
     self._logged_requests = standing.last
+
+  def get_shortage(self) -> str:
+    """Returns how many cores this syncer needs, if it cannot keep up."""
+    meter = self._executor.writer.meter
+    return meter.shortage if meter else ""
 
   def measure_silence(self, now_ns: int) -> Silence:
     """Returns for how long no round has been committed, and why."""

@@ -18,6 +18,8 @@
 - `checkpoint`: A learner's last checkpoint failed.
 - `same_batches`: Joined loops seem to read the same batches. This is a warning,
   which does not make the run unhealthy.
+- `cores`: The syncer computes too slowly for the configured H. This is a
+  warning too.
 - `exchange`: With `--follow`: the store does not respond.
 
 `LossTracker` follows the run's losses for the console, and warns once of each
@@ -38,7 +40,7 @@ from typing import NamedTuple
 
 from ddiloco.config import ConfigError
 from ddiloco.live.log import logger
-from ddiloco.protocol import blockages, course, timing
+from ddiloco.protocol import blockages, cores, course, timing
 from ddiloco.protocol import numbering as numbering_lib
 from ddiloco.protocol.guard import findings as findings_lib
 from ddiloco.protocol.guard.conduct import LOSS_UNIT, is_known
@@ -136,6 +138,16 @@ def find_same_batches(exchange: Exchange) -> list[Problem]:
   """Returns a warning if joined loops have read the same batches."""
   found = peers.find_same_batches(exchange)
   return [Problem("same_batches", found.text, current=False)] if found else []
+
+
+def find_shortage(
+  leases: Iterable[Lease], newest: Commit | None
+) -> list[Problem]:
+  """Returns a warning if a lack of cores keeps the rounds throttled."""
+  text = cores.find_shortage(lease for lease in leases if lease.pid)
+  if not (text and newest and newest.throttle):
+    return []
+  return [Problem("cores", text, current=False)]
 
 
 def find_in_leases(leases: Iterable[Lease], newest: int) -> list[Problem]:

@@ -206,6 +206,7 @@ class Watch:
         is_mild = 0.5 <= (timing.read_share(member) or 0) < timing.LOW_SHARE
         found.append(Problem("left_out", trouble, member.learner, not is_mild))
     found += health.find_in_heartbeats(active)
+    found += health.find_shortage(leases, commit)
     if any(problem.kind == "syncer_stuck" for problem in told) or not idle:
       found += told
     else:

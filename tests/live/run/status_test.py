@@ -16,6 +16,7 @@ from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.rules import StopRequested
 from ddiloco.report.workdir import EVALUATIONS, append_line
 from tests.configs import override
+from tests.engine.syncer.load_test import Machine
 from tests.sim import worlds
 
 FOREVER_NS = 10**6 * SECOND_NS
@@ -258,3 +259,11 @@ def test_the_launchers_monitor_backs_off_while_the_run_is_idle(run):
       run.wait(0.1)
   assert len(reads) < 120  # in a minute
   assert monitor.view.is_live(0) and monitor.view.is_live(1)
+
+
+def test_a_syncer_that_lacks_cores_is_a_warning(monkeypatch):
+  Machine(monkeypatch, round_s=4.0)
+  run = Run(monkeypatch)
+  run.wait(150)
+  assert run.look() == set() and run.healthy
+  assert "\nthe syncer needs about 3 cores for H = 8, and gets 1.0" in run.text
