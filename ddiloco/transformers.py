@@ -5,20 +5,21 @@ this module measures them itself.
 """
 
 import functools
-import math
 import pathlib
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, TypeGuard
 
+import numpy as np
 import torch
 import transformers
 from transformers import TrainerControl, TrainerState, TrainingArguments
 
 from ddiloco.config import ConfigError
 from ddiloco.live.log import logger
-from ddiloco.loop import callbacks
+from ddiloco.loop import callbacks, torch_devices
 from ddiloco.loop.callbacks import find_caller
 from ddiloco.loop.island import Island
+from ddiloco.loop.pending import Fetched, Pending
 from ddiloco.protocol.rules import COMPLETED
 
 _GET_BATCHES = "get_batch_samples"
@@ -31,6 +32,9 @@ class StepMeter:
   A trainer need not call the whole model, and need not minimize its loss. So
   the model's forward passes count only for a batch without tokens, such as the
   prompts of a trainer that generates its own text.
+
+  Reading a count from a CUDA device would wait for the step. So each step then
+  reports the count of the one before, and the first step its own.
   """
 
   def __init__(
@@ -41,6 +45,7 @@ class StepMeter:
     self._tokens: list[Count] = []
     self._passes: list[Count] = []  # the tokens of each
     self._losses: list[torch.Tensor] = []
+    self._count: Fetched | None = None  # the tokens of the previous step
     self._has_warned, self._is_open = False, True
     self._withheld: dict[str, object] | None = None  # the trainer's own
     note = torch.compiler.disable(self._note_pass)
@@ -92,7 +97,7 @@ class StepMeter:
       batch = positional, inputs
       self._passes += _count_tokens(batch) or [_count_examples(batch)]
 
-  def take_step(self) -> tuple[int, dict[str, float]]:
+  def take_step(self) -> tuple[int, dict[str, torch.Tensor]]:
     """Returns the tokens and any loss of all processes since the last call."""
     has_loss = bool(self._losses)
     if not (has_loss or self._has_warned):
@@ -102,14 +107,43 @@ class StepMeter:
         "report has none, and the guard cannot tell if this learner diverges. "
         "To report it, use ddiloco.join and pass the loss to island.step."
       )
-    tokens = self._tokens or self._passes
-    sums = [math.fsum(map(float, x)) for x in (tokens, self._losses)]
+    tokens, loss = _add(self._tokens or self._passes), _add(self._losses)
     self._tokens, self._passes, self._losses = [], [], []
     if self._args.world_size > 1:
-      totals = torch.tensor(sums, device=self._args.device)
+      totals = torch.stack(
+        [_place(x, self._args.device) for x in (tokens, loss)]
+      )
       torch.distributed.all_reduce(totals)
-      sums = totals.tolist()
-    return max(round(sums[0]), 1), {"loss": sums[1]} if has_loss else {}
+      tokens, loss = totals
+    return max(self._read_count(tokens), 1), {"loss": loss} if has_loss else {}
+
+  def _read_count(self, tokens: Count) -> int:
+    if not isinstance(tokens, torch.Tensor):
+      return tokens
+    previous, self._count = self._count, torch_devices.fetch(tokens)
+    is_late = isinstance(self._count, Pending) and previous is not None
+    return round(np.asarray(previous if is_late else self._count).item())
+
+
+def _add(values: Sequence[Count]) -> Count:
+  """Returns the sum, on the first device of any that is not the host."""
+  total: Count = 0
+  for x in values:
+    if _is_on_device(total) and _is_on_device(x):
+      x = x.to(total.device)
+    total = total + x
+  return total
+
+
+def _is_on_device(value: Count) -> TypeGuard[torch.Tensor]:
+  return isinstance(value, torch.Tensor) and not value.is_cpu
+
+
+def _place(value: Count, device: torch.device) -> torch.Tensor:
+  """Returns a float32 scalar. Copying one from the host would wait."""
+  if _is_on_device(value):
+    return value.to(device, torch.float32)
+  return torch.full((), float(value), dtype=torch.float32, device=device)
 
 
 def _count_tokens(batch: object) -> list[Count]:
@@ -163,7 +197,7 @@ class Callback(transformers.TrainerCallback):
     """Keeps the arguments for `ddiloco.join`."""
     self._slot = callbacks.IslandSlot(place, options)
     self._meter: StepMeter | None = None
-    self._rate: dict[str, float] = {}
+    self._rate: dict[str, object] = {}
     self._saved_step = 0
     self._owes_evaluation = self._is_last_merged = False
 
@@ -208,7 +242,8 @@ class Callback(transformers.TrainerCallback):
 
   def on_pre_optimizer_step(self, *_: object, **objects: Any) -> None:
     """Notes the learning rate before the scheduler changes it."""
-    rate = float(objects["optimizer"].param_groups[0]["lr"])
+    rate = objects["optimizer"].param_groups[0]["lr"]
+    rate = rate.clone() if isinstance(rate, torch.Tensor) else float(rate)
     self._rate = {"learning_rate": rate}
 
   def on_step_end(
@@ -221,7 +256,7 @@ class Callback(transformers.TrainerCallback):
     """Hands in the step, and stops the trainer at the run's end."""
     assert self._meter is not None
     tokens, loss = self._meter.take_step()
-    self.island.step(objects["model"], tokens, loss | self._rate)
+    self.island.step(objects["model"], tokens, {**loss, **self._rate})
     if self.island.over == COMPLETED:
       control.should_training_stop = self._is_last_merged = True
     elif self._is_at_planned_end(state):  # The merged one will be evaluated.

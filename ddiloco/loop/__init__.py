@@ -5,12 +5,15 @@ a tensor. They are those of the first loop that joins. A workdir keeps the
 frozen values of its first loop for `load_params`, and later loops do not
 replace them.
 
-`Island.step` waits for the step that is handed in. With JAX's arrays, it does
-so only five times, and afterwards waits for the one before. A loss that is not
-ready when its step is handed in is recorded one step late. After four
-intervals, the learner logs the real H and the share of its work that is merged.
-It logs them again when H has halved or doubled, and warns if the share stays
-below 80%.
+`Island.step` waits for the step that is handed in. With JAX's arrays, and with
+PyTorch's on CUDA, it does so only five times, and afterwards waits for the one
+before. A loss that is not ready when its step is handed in is recorded one step
+late. After four intervals, the learner logs the real H and the share of its
+work that is merged. It logs them again when H has halved or doubled, and warns
+if the share stays below 80%.
+
+`torch_devices` has what is specific to CUDA, and `pending` the interface of the
+values that it reads late. `torch_listing` looks at all tensors in each step.
 
 Leaves stay in the user's form, because converting the whole model would cost a
 float32 copy in every step.

@@ -38,6 +38,7 @@ from ddiloco.loop.leaves import (
   on_device,
 )
 from ddiloco.loop.observers import LoopStep, Observer
+from ddiloco.loop.pending import Fetched
 from ddiloco.report import peers
 from ddiloco.store.interface import Exchange, ExchangeError
 
@@ -94,7 +95,7 @@ class BatchCheck(Observer):
         logger.warning("%s.", found.text)
 
 
-Sample = jax.Array | np.ndarray
+Sample = jax.Array | Fetched
 _VALUES_MAX = 1024  # of a sample
 
 
@@ -104,9 +105,9 @@ def count_writes(leaf: Leaf) -> int:
 
 
 def sample(leaf: Leaf) -> Sample:
-  """Copies evenly spaced values, without waiting for JAX's devices."""
+  """Copies evenly spaced values, without waiting for a device."""
   if isinstance(leaf, InPlaceLeaf):
-    return leaf.read(_make_grid(leaf.shape)).ravel()
+    return leaf.sample(_make_grid(leaf.shape))
   if isinstance(leaf, jax.Array):
     is_whole = leaf.sharding.num_devices == 1
     shard = leaf if is_whole else leaf.addressable_data(0)
@@ -160,7 +161,7 @@ class ChangeCheck(Observer):
 
   def after_step(self, step: LoopStep) -> None:
     """See `Observer`."""
-    self.note(step.leaves)
+    self._reads.append(self._sample(step.leaves, is_listed=True))
 
   def note(self, leaves: Leaves) -> None:
     """Takes the leaves as they are now, without waiting for a device."""
@@ -180,11 +181,18 @@ class ChangeCheck(Observer):
     is_small = math.dist(last, changed) <= math.dist(first, last)
     return Change.SMALL if is_small else Change.LARGE
 
-  def _sample(self, leaves: Leaves) -> Callable[[], bytes]:
+  def _sample(
+    self, leaves: Leaves, *, is_listed: bool = False
+  ) -> Callable[[], bytes]:
     """Returns what reads the samples, as the bytes of float64 values."""
     merged = self._merged
     if self._model is not None:
-      return self._model.sample([leaves[name] for name in merged])
+      own = list(map(leaves.__getitem__, merged))
+      return self._model.sample(own, is_listed=is_listed)
+    if not any(
+      issubclass(x, np.ndarray) for x in {*map(type, leaves.values())}
+    ):
+      return lambda: b""
     arrays = [x for name in merged if isinstance(x := leaves[name], np.ndarray)]
     parts = [x.flat[:: x.size // _LATE_VALUES_MAX | 1] for x in arrays]
     return lambda: b"".join(x.astype(np.float64).tobytes() for x in parts)

@@ -21,22 +21,23 @@ at each of its merges. Constraints on a norm are not noticed.
 """
 
 import collections
+import itertools
+import operator
 from typing import NamedTuple
 
-import jax
 import numpy as np
 
 from ddiloco.live.log import logger
 from ddiloco.live.run.constraints import Finding, Findings
-from ddiloco.loop.advice import Sample, count_writes, sample
-from ddiloco.loop.leaves import Leaves, dtype_of
+from ddiloco.loop.advice import Sample, sample
+from ddiloco.loop.leaves import InPlaceLeaf, Leaves, dtype_of
 from ddiloco.loop.mending import Range
 from ddiloco.loop.observers import LoopStep, Observer
+from ddiloco.loop.pending import DELAY_STEPS
 
 _MERGES, _IDLE_MAX = 3, 8
 _AT_ONCE_MAX = 8  # tensors that are sampled in one step, besides the suspects
 _STEPS_MAX = 16  # for each tensor that is sampled
-_DELAY = 2  # steps, after which the devices have computed a sample
 # By the bytes of a value: a relative distance that rounding cannot explain, and
 # how many values must come back from there. Narrow types repeat values often.
 _EVIDENCE = {1: (0.25, 4), 2: (2**-7, 4)}
@@ -64,11 +65,14 @@ class BoundCheck(Observer):
   def __init__(self, learner: int, leaves: Leaves) -> None:
     """Takes the merged leaves, as the first step begins with them."""
     self._learner = learner
-    self._queue = dict.fromkeys(leaves)  # The next to be sampled comes first.
+    self._paths, self._turns = list(leaves), itertools.count()
+    # The tensor with the lowest turn is the next to be sampled.
+    self._queue = {path: next(self._turns) for path in leaves}
+    self._is_in_place = any(isinstance(x, InPlaceLeaf) for x in leaves.values())
     self._steps = self._sampled = 0
     self._allowance = 0.0  # how many tensors may be sampled now
-    self._before: Leaves = {}
-    self._writes: dict[str, int] = {}
+    self._watched: list[str] = []  # in this step
+    self._before: list[object] = []  # their versions
     self._merged: dict[str, Sample] = {}
     self._looks: collections.deque[_Look] = collections.deque()
     self._suspects: dict[tuple[str, int], _Suspect] = {}  # by path and sign
@@ -94,35 +98,43 @@ class BoundCheck(Observer):
       self._looks.append(_Look(self._steps, path, size, merged, stepped))
     steps = min(1 + self._sampled // len(self._queue), _STEPS_MAX)
     self._allowance = min(self._allowance + 1 / steps, _AT_ONCE_MAX)
-    paths = self._queue if self._allowance >= 1 else self._list_suspects()
-    self._merged, self._before = {}, leaves
-    self._writes = {path: count_writes(leaves[path]) for path in paths}
+    is_open = self._allowance >= 1
+    self._watched = self._paths if is_open else list(self._list_suspects())
+    self._merged, self._before = {}, self._list_versions(leaves)
+
+  def _list_versions(self, leaves: Leaves) -> list[object]:
+    """Returns what a merge changes of each watched tensor."""
+    watched = map(leaves.__getitem__, self._watched)
+    if self._is_in_place:
+      return list(map(operator.attrgetter("writes"), watched))
+    return list(watched)
 
   def after_step(self, step: LoopStep) -> None:
     """See `Observer`."""
-    leaves, before, self._before = step.leaves, self._before, {}
+    leaves, before, self._before = step.leaves, self._before, []
+    differ = operator.ne if self._is_in_place else operator.is_not
+    changes = map(differ, before, self._list_versions(leaves), strict=True)
+    written = itertools.compress(self._watched, changes)
     suspects = self._list_suspects()
-    for path, writes in self._writes.items():
-      leaf = leaves[path]
-      if leaf is before[path] and count_writes(leaf) == writes:
-        continue
+    for path in sorted(written, key=self._queue.__getitem__):
       if path not in suspects:
         if self._allowance < 1:
           continue
         self._allowance -= 1
         self._sampled += 1
-        self._queue[path] = self._queue.pop(path)
-      self._merged[path] = sample(leaf)
-    while self._looks and self._looks[0].step + _DELAY <= self._steps:
+        self._queue[path] = next(self._turns)
+      self._merged[path] = sample(leaves[path])
+    while self._looks and self._looks[0].step + DELAY_STEPS <= self._steps:
       self._judge(self._looks.popleft())
 
   def _list_suspects(self) -> dict[str, None]:
     return dict.fromkeys([*(path for path, _ in self._suspects), *self._masked])
 
   def _judge(self, look: _Look) -> None:
-    if look.merged.shape != look.stepped.shape:  # A sharding has changed.
+    pair = np.asarray(look.merged), np.asarray(look.stepped)
+    if pair[0].shape != pair[1].shape:  # A sharding has changed.
       return
-    both = np.array(jax.device_get([look.merged, look.stepped]), np.float64)
+    both = np.array(pair, np.float64)
     if not both.size or not np.isfinite(both).all():
       return
     previous = np.asarray(self._previous[look.path], np.float64)

@@ -34,6 +34,7 @@ from ddiloco.live.run.copies import read_either_copy
 from ddiloco.loop import initial
 from ddiloco.loop import leaves as leaves_lib
 from ddiloco.loop.leaves import Form, Leaf
+from ddiloco.loop.pending import Fetched, Pending
 from ddiloco.protocol import keys, wire
 from ddiloco.store.interface import Exchange
 
@@ -73,7 +74,7 @@ class Buffer(Protocol):
   def kind(self) -> Kind:
     """What it is to its model."""
 
-  def digest(self) -> bytes | jax.Array:
+  def digest(self) -> bytes | jax.Array | Fetched:
     """Returns something small that changes with the values.
 
     It takes at most two passes over them, on their device.
@@ -84,6 +85,12 @@ class Buffer(Protocol):
 
   def read(self) -> np.ndarray:
     """Returns a copy of its values, in a type that NumPy has."""
+
+  def read_later(self, bytes_max: int) -> tuple[Pending, int] | None:
+    """Like `read`, without waiting for its device; also returns its bytes.
+
+    Returns None if it is larger, or if only `read` can read it.
+    """
 
   def write(self, values: np.ndarray) -> None:
     """Replaces its values, also by ones of another shape."""
@@ -128,6 +135,9 @@ class ArrayBuffer(NamedTuple):
       return summarize(hash_on_host(values), values, dtype.name)
     tensor = self._move_home()
     return summarize(int(hash_on_devices(tensor)), tensor, dtype.name)
+
+  def read_later(self, bytes_max: int) -> None:
+    """See `Buffer`."""
 
   def read(self) -> np.ndarray:
     """See `Buffer`."""

@@ -8,12 +8,13 @@ while it leaves, when it lends no state.
 """
 
 import contextlib
+import functools
 from collections.abc import Collection, Iterator, Sequence
+from typing import cast
 
 import jax
 import numpy as np
 
-from ddiloco.algo import importance
 from ddiloco.algo.coders import Array
 from ddiloco.algo.finite import format_paths
 from ddiloco.algo.fragments import Layout, named_leaves
@@ -22,7 +23,8 @@ from ddiloco.engine.arrays import size_bytes
 from ddiloco.engine.learner.moments import SizeMeter
 from ddiloco.engine.learner.squares import Squares, find_squares, list_unread
 from ddiloco.live.log import logger
-from ddiloco.loop.leaves import InPlaceLeaf, Leaf, Moment
+from ddiloco.loop.leaves import InPlaceLeaf, Leaf, Moment, Shape
+from ddiloco.loop.pending import Pending
 
 _REMEDY = (
   "Pass the optimizer's state as the step has returned it, such as "
@@ -53,7 +55,7 @@ class GradientSizes:
     self._meter = (_InPlaceMeter if is_in_place else SizeMeter)(layout)
     self._state: object = None  # while it is lent
     self._has_had_state = False
-    self._last: dict[int, Array] = {}  # by fragment
+    self._last: dict[int, Array | Pending] = {}  # by fragment
 
   @contextlib.contextmanager
   def lend(self, opt_state: object) -> Iterator[None]:
@@ -82,15 +84,42 @@ class GradientSizes:
       )
 
   def measure(self, p: int, leaves: Sequence[Leaf]) -> Array | None:
-    """Returns fragment p's newest sizes, given the layout's tensors."""
-    sizes: Array | None = None
+    """Returns fragment p's newest sizes, given the layout's tensors.
+
+    Those of `InPlaceLeaf`s are no array until `np.asarray` has read them.
+    """
+    sizes: Array | Pending | None = None
     if isinstance(self._meter, _InPlaceMeter):
       sizes = self._meter.measure(self._state, p, leaves)
     elif self._state is not None:
       sizes = self._meter.measure(self._state, p)
     if sizes is not None:
       self._last[p] = sizes
-    return self._last.get(p)
+    return cast(Array | None, self._last.get(p))
+
+
+class _Vector(Pending):
+  """A fragment's sizes, which the thread that reads them puts together."""
+
+  def __init__(
+    self, parts: Sequence[Pending | None], shapes: Sequence[Shape]
+  ) -> None:
+    self._pieces = list(zip(parts, shapes, strict=True))
+
+  def is_ready(self) -> bool:
+    return all(x.is_ready() for x, _ in self._pieces if x)
+
+  def block_until_ready(self) -> None:
+    self.read()
+
+  def read(self) -> np.ndarray:
+    return self._values
+
+  @functools.cached_property
+  def _values(self) -> np.ndarray:
+    unknown = size_bytes.make_unknown
+    parts = [x.read() if x else unknown((s,)) for x, s in self._pieces]
+    return np.concatenate(parts)
 
 
 class _InPlaceMeter:
@@ -108,7 +137,7 @@ class _InPlaceMeter:
 
   def measure(
     self, state: object, p: int, leaves: Sequence[InPlaceLeaf]
-  ) -> np.ndarray | None:
+  ) -> Pending | None:
     if p in self._fresh:
       self._fresh.remove(p)
       return None
@@ -120,8 +149,7 @@ class _InPlaceMeter:
     if not any(found):
       return None
     self._fresh.add(p)
-    pieces = zip(found, self._layout.shapes(p), strict=True)
-    return size_bytes.join([x or importance.make_unknown(s) for x, s in pieces])
+    return _Vector(found, self._layout.shapes(p))
 
   def _flatten(self, state: object) -> list[object]:
     arrays, structure = jax.tree.flatten(state)

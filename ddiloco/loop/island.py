@@ -32,8 +32,14 @@ from ddiloco.loop.first_steps import is_deleted
 from ddiloco.loop.hosts import Hosts
 from ddiloco.loop.leaves import InPlaceModel
 from ddiloco.loop.observers import LoopStep, Observer
+from ddiloco.loop.pending import Pending
 from ddiloco.loop.roles import FollowerRole, LeaderRole, Role
-from ddiloco.loop.timing import DispatchLimiter, PauseLog, metrics_of
+from ddiloco.loop.timing import (
+  DispatchLimiter,
+  PauseLog,
+  make_marker,
+  metrics_of,
+)
 from ddiloco.protocol.learner_options import LEFT
 from ddiloco.protocol.rules import COMPLETED
 
@@ -162,6 +168,8 @@ class Island:
     self._joined: leaves_lib.Leaves = {}  # that may replace the first step's
     self._has_read = False  # whether the loop has asked for `params`
     self._has_checked_state = False
+    # The model's last listing, and its leaves once they have been checked.
+    self._checked: tuple[object, leaves_lib.Leaves] = None, {}
 
   @property
   def params(self) -> Any:
@@ -298,9 +306,9 @@ class Island:
   ) -> Any:
     """Hands in an inner step; returns the parameters for the next one.
 
-    With JAX's arrays it waits for the previous step, and works while this one
-    runs. With PyTorch's tensors it waits for this step, and the device idles
-    until it returns. It waits for no peer and no syncer.
+    With JAX's arrays and with PyTorch's tensors on CUDA, it waits for the
+    previous step, and works while this one runs. It waits for no peer and no
+    syncer.
 
     If the join has replaced the loop's parameters, the first call may return
     the run's again, so that no checkpoint that was loaded meanwhile is merged.
@@ -323,12 +331,19 @@ class Island:
     if self._model is None:
       return self._step(params, tokens, loss, opt_state)
     leaves = self._model.list_leaves(params)
-    loss = self._model.finish_step(loss)
+    loss, marker = self._model.finish_step(loss)
     is_undone = self._model.undo_restore(is_replaced=self._role.replaced)
-    self._step(leaves, tokens, None if is_undone else loss, opt_state)
+    self._step(leaves, tokens, None if is_undone else loss, opt_state, marker)
     return params
 
-  def _step(self, params: Any, tokens: int, loss: Any, opt_state: Any) -> Any:
+  def _step(
+    self,
+    params: Any,
+    tokens: int,
+    loss: Any,
+    opt_state: Any,
+    marker: jax.Array | Pending | None = None,
+  ) -> Any:
     role = self.start()._role
     if threading.get_ident() != self._thread_id:
       raise RuntimeError(
@@ -337,7 +352,7 @@ class Island:
       )
     if role.over:
       return self._step_too_late(params)
-    leaves, metrics = role.tree.leaves(params), metrics_of(loss)
+    leaves, metrics = self._check_leaves(params), metrics_of(loss)
     if int(tokens) < 1:
       raise ValueError(
         f"tokens = {tokens}: a step must train on at least one token"
@@ -347,7 +362,9 @@ class Island:
       self._has_checked_state = True
     # A notebook's cell that is interrupted here can be run again.
     with self._working(harmless=(KeyboardInterrupt, SystemExit)):
-      means = self._pace.step(role.leaves, leaves, metrics)
+      if self._model is None:
+        marker = make_marker(role.leaves, leaves)
+      means = self._pace.step(marker, metrics)
     if kept := self._undo_restore():
       leaves |= kept
       params = role.tree.build(leaves)
@@ -355,12 +372,21 @@ class Island:
         role.leaves = leaves
         self._note_weights()
         return params
-    losses, marker = self._pace.take_first_losses(), self._pace.marker
+    losses = self._pace.take_first_losses()
     step = LoopStep(leaves, int(tokens), means, marker, losses, opt_state)
     self._hand_in(step)
     if role.over:
       self.close()
-    return params if role.leaves is leaves else role.tree.build(role.leaves)
+    if self._model is not None or role.leaves is leaves:
+      return params
+    return role.tree.build(role.leaves)
+
+  def _check_leaves(self, params: Any) -> leaves_lib.Leaves:
+    if self._model is None:
+      return self._role.tree.leaves(params)
+    if params is not self._checked[0]:
+      self._checked = params, self._role.tree.leaves(params)
+    return dict(self._checked[1])
 
   def _undo_restore(self) -> leaves_lib.Leaves:
     """Returns the run's leaves with which the first step may not have begun."""

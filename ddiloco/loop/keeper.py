@@ -5,6 +5,9 @@ when it leaves. It then stores those that have ever changed. Up to 64 MiB, it
 does so at every look. Beyond that, it waits a minute for every 64 MiB, but at
 most an hour, so that copying them takes no noticeable share of its time.
 
+On CUDA, a look after the first steps waits for nothing. It reads its digests
+two steps later, and up to 64 MiB of buffers go through pinned memory.
+
 A buffer that differs from the run's is a mismatch unless steps change it. If
 the run cannot tell yet, the learner's own steps decide. They are held back
 meanwhile, so that nothing is merged that was trained on other frozen weights.
@@ -14,7 +17,7 @@ import pathlib
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import numpy as np
 
@@ -25,12 +28,28 @@ from ddiloco.engine.ports import run_calls
 from ddiloco.live.log import logger
 from ddiloco.loop import buffers
 from ddiloco.loop.buffers import Buffers, Kind
+from ddiloco.loop.pending import DELAY_STEPS, Fetched, Pending
 from ddiloco.protocol import keys
 from ddiloco.store.interface import DamagedRun, Exchange, ExchangeError
 
 _WATCHED_STEPS = 32  # A buffer that these have not changed counts as constant.
 _LOOK_S, _STORE_S_MAX = 60.0, 3600.0
 _BYTES_A_LOOK = 64 * 2**20
+_WAITED_STEPS = 4  # whose looks may wait for a device
+Digests = Mapping[str, object]  # by path, as `Buffer.digest` returns them
+
+
+class _Look(NamedTuple):
+  """The buffers' digests after a step."""
+
+  step: int
+  due_step: int  # in which they are read
+  kinds: dict[str, Kind]
+  digests: Digests
+
+
+def _read_digests(digests: Digests) -> dict[str, bytes]:
+  return {path: np.asarray(x).tobytes() for path, x in digests.items()}
 
 
 class Source(Protocol):
@@ -39,7 +58,7 @@ class Source(Protocol):
   def find_buffers(self) -> Buffers:
     """Returns them as they are now."""
 
-  def digest_buffers(self, paths: Sequence[str]) -> dict[str, bytes]:
+  def digest_buffers(self, paths: Sequence[str]) -> Digests:
     """See `Buffer.digest`."""
 
   def read_buffers(self, paths: Sequence[str]) -> dict[str, np.ndarray]:
@@ -109,6 +128,7 @@ class BufferKeeper:
     self._inherited: frozenset[str] = frozenset()  # all that the run had then
     self._looked_s = self._stored_s = time.monotonic()
     self._thread: threading.Thread | None = None
+    self._look: _Look | None = None  # that is under way
 
   @property
   def stored_paths(self) -> frozenset[str]:
@@ -220,7 +240,7 @@ class BufferKeeper:
   def begin(self) -> None:
     """Notes the values that the first step starts from."""
     paths = list(self._source.find_buffers())
-    self._digests = self._source.digest_buffers(paths)
+    self._digests = _read_digests(self._source.digest_buffers(paths))
 
   # --- Training -------------------------------------------------------------
 
@@ -232,10 +252,14 @@ class BufferKeeper:
     self._steps += 1
     if not self._digests:
       return True
-    is_old = time.monotonic() - self._looked_s > _LOOK_S
-    if not (is_old or self._suspects or self._steps.bit_count() == 1):
+    if self._look is None:
+      is_old = time.monotonic() - self._looked_s > _LOOK_S
+      if not (is_old or self._suspects or self._steps.bit_count() == 1):
+        return True
+      self._look = self._begin_look(is_last=False)
+    if self._steps < self._look.due_step:
       return True
-    self._look(is_last=False)
+    self._end_look(self._look, is_last=False)
     if self._suspects:
       if self._steps >= _WATCHED_STEPS:
         self._acquit(exchange)
@@ -243,26 +267,33 @@ class BufferKeeper:
       return not self._suspects
     if self._thread is None or not self._thread.is_alive():
       is_due = t >= self._stores_from and self._is_store_due()
-      arrays = self._collect() if is_due else {}
+      arrays = self._collect(_BYTES_A_LOOK) if is_due else {}
       self._thread = threading.Thread(
         target=self._try_put, args=[exchange, t, self._own, arrays], daemon=True
       )
       self._thread.start()
     return True
 
-  def _look(self, *, is_last: bool) -> None:
-    """Adds the buffers that have changed to what this learner knows."""
-    own, known = self._source.find_buffers(), self._own
-    paths = [x for x in own if x not in known.changed]
-    if self._suspects and self._steps.bit_count() != 1 and not is_last:
+  def _begin_look(self, *, is_last: bool) -> _Look:
+    own, steps = self._source.find_buffers(), self._steps
+    paths = [x for x in own if x not in self._own.changed]
+    if self._suspects and steps.bit_count() != 1 and not is_last:
       paths = [x for x in paths if x in self._suspects]
     digests = self._source.digest_buffers(paths)
+    is_late = any(isinstance(x, Pending) for x in digests.values())
+    is_late &= steps > _WAITED_STEPS and not self._suspects
+    kinds = {path: own[path].kind for path in paths}
+    return _Look(steps, steps + DELAY_STEPS * is_late, kinds, digests)
+
+  def _end_look(self, look: _Look, *, is_last: bool) -> None:
+    """Adds the buffers that have changed to what this learner knows."""
+    digests, known, self._look = _read_digests(look.digests), self._own, None
     changed = {k for k, x in digests.items() if x != self._digests.get(k)}
     # After its last step, a script may fold adapters into its frozen weights.
     unstored = (Kind.CACHE, Kind.PARAMETER) if is_last else (Kind.CACHE,)
-    stored = frozenset(x for x in changed if own[x].kind not in unstored)
+    stored = frozenset(x for x in changed if look.kinds[x] not in unstored)
     self._suspects = [x for x in self._suspects if x not in changed]
-    is_settled = self._steps >= _WATCHED_STEPS
+    is_settled = look.step >= _WATCHED_STEPS
     self._own = known.add(Trained(frozenset(changed), stored, is_settled))
     self._looked_s = time.monotonic()
 
@@ -272,10 +303,17 @@ class BufferKeeper:
     wait_s = min(_LOOK_S * self._size / _BYTES_A_LOOK, _STORE_S_MAX)
     return time.monotonic() - self._stored_s > wait_s
 
-  def _collect(self) -> dict[str, np.ndarray]:
-    paths = sorted(self._own.stored & self._source.find_buffers().keys())
-    arrays = self._source.read_buffers(paths)
-    self._size = sum(x.nbytes for x in arrays.values())
+  def _collect(self, late_bytes_max: int = -1) -> dict[str, Fetched]:
+    own, self._size = self._source.find_buffers(), 0
+    paths = sorted(self._own.stored & own.keys())
+    arrays: dict[str, Fetched] = {}
+    for path in paths:
+      if late := own[path].read_later(late_bytes_max - self._size):
+        arrays[path], size = late
+        self._size += size
+    rest = self._source.read_buffers([x for x in paths if x not in arrays])
+    self._size += sum(x.nbytes for x in rest.values())
+    arrays |= rest
     self._stored_s = time.monotonic()
     return arrays
 
@@ -284,7 +322,7 @@ class BufferKeeper:
     exchange: Exchange,
     t: int,
     trained: Trained,
-    arrays: Mapping[str, np.ndarray],
+    arrays: Mapping[str, Fetched],
   ) -> None:
     try:
       self._put(exchange, t, trained, arrays)
@@ -297,14 +335,15 @@ class BufferKeeper:
     exchange: Exchange,
     t: int,
     trained: Trained,
-    arrays: Mapping[str, np.ndarray],
+    fetched: Mapping[str, Fetched],
   ) -> None:
+    arrays = {path: np.asarray(fetched[path]) for path in sorted(fetched)}
     # A restart needs the paths soon, but no reader may miss an object in vain.
     self._record(exchange, trained._replace(stored=frozenset()))
     if arrays and not any(map(self._has_diverged, arrays.items())):
       # What the run had at the join is needless once all of it is newer.
       before = self._joined_round if self._inherited <= arrays.keys() else 0
-      stored = Stored(dict(arrays), [])
+      stored = Stored(arrays, [])
       run_calls(loop_buffers.write(self._learner, t, stored, before), exchange)
       if arrays.keys() - self._written.stored:
         self._record(exchange, Trained(stored=frozenset(arrays)))
@@ -328,16 +367,18 @@ class BufferKeeper:
     if self._steps or self._joined_round:
       self._refuse_suspects()
 
-  def collect_last(self) -> dict[str, np.ndarray]:
+  def collect_last(self) -> dict[str, Fetched]:
     """Returns the buffers to `store`."""
     self.finish()
     if not (self._steps and self._digests):
       return {}
-    self._look(is_last=True)
+    if self._look is not None:
+      self._end_look(self._look, is_last=False)
+    self._end_look(self._begin_look(is_last=True), is_last=True)
     return self._collect()
 
   def store(
-    self, exchange: Exchange, t: int, arrays: Mapping[str, np.ndarray]
+    self, exchange: Exchange, t: int, arrays: Mapping[str, Fetched]
   ) -> None:
     """Stores those of a learner that has trained; raises `ExchangeError`."""
     if self._steps and self._digests:

@@ -24,13 +24,13 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec, Sharding
 
 from ddiloco.algo import compiling, finite
 from ddiloco.algo.fragments import frozen_paths, named_leaves
-from ddiloco.algo.importance import Sizes
 from ddiloco.algo.meshes import automatic
 from ddiloco.algo.packing import Segment
 from ddiloco.config import Config, ConfigError
 from ddiloco.engine.arrays import jax_settings
 from ddiloco.engine.arrays.placing import put
 from ddiloco.engine.learner.squares import Kind
+from ddiloco.loop.pending import Fetched, Pending
 
 if TYPE_CHECKING:
   from ddiloco.loop.buffers import Buffers
@@ -123,8 +123,17 @@ class InPlaceLeaf(abc.ABC):
     """Rounds values to the tensor's type, and stores them in it."""
 
   @abc.abstractmethod
-  def measure_sizes(self, index: Index, moment: Moment | None) -> Sizes | None:
-    """Returns a piece's gradient sizes, by default from its own optimizer."""
+  def sample(self, index: Index) -> Fetched:
+    """Copies a few values as a vector, without waiting for the device."""
+
+  @abc.abstractmethod
+  def measure_sizes(
+    self, index: Index, moment: Moment | None
+  ) -> Pending | None:
+    """Returns a piece's gradient sizes, by default from its own optimizer.
+
+    They form a vector, as in `size_bytes`.
+    """
 
   @abc.abstractmethod
   def has_stale_copy(self) -> bool:
@@ -179,7 +188,10 @@ class InPlaceModel(Protocol):
     """The processes that hold replicas of them, if there are several."""
 
   def list_leaves(self, params: object) -> Mapping[str, InPlaceLeaf]:
-    """Returns the trainable tensors by their paths."""
+    """Returns the trainable tensors by their paths.
+
+    It returns the previous mapping only if they have their forms and places.
+    """
 
   def list_stored(self, paths: Collection[str]) -> Mapping[str, InPlaceLeaf]:
     """Returns the trainable tensors, and frozen ones that have these paths."""
@@ -202,11 +214,21 @@ class InPlaceModel(Protocol):
   def stop_watching(self) -> None:
     """Forgets those weights, and notices no more optimizers."""
 
-  def sample(self, leaves: Sequence[InPlaceLeaf]) -> Callable[[], bytes]:
-    """Copies a few values of each leaf; the result reads them from a device."""
+  def sample(
+    self, leaves: Sequence[InPlaceLeaf], *, is_listed: bool = False
+  ) -> Callable[[], bytes]:
+    """Copies a few values of each leaf; the result reads them from a device.
 
-  def finish_step(self, loss: object) -> object:
-    """Finds master weights, waits for the leaves; returns a plain loss."""
+    It is faster if the script has not run since `list_leaves`. All calls with
+    `is_listed` must have the same paths.
+    """
+
+  def finish_step(self, loss: object) -> tuple[object, Pending | None]:
+    """Finds master weights, in the loop's thread.
+
+    Returns the loss without the framework's tensors, and what is ready when the
+    step is. That is None if the loop is not to run ahead of its devices.
+    """
 
 
 Leaf = Any  # a JAX or NumPy array, an `InPlaceLeaf`, or a number

@@ -7,14 +7,16 @@ the write was much larger than the steps.
 That alone proves nothing, because a solver also returns to its own solution. So
 it only causes a warning. The loop is ended if it also holds a copy of the
 tensor, which the write has left stale. That copy must be in an optimizer, or
-have more precision than the tensor. The learner never sees that step.
+have more precision than the tensor. The learner sees no step after that.
 
 If every step is merged, a step may just make up for the write. So only the join
 can then be checked.
 
-Each comparison waits for the devices, so the pauses between them grow.
+The pauses between comparisons grow. With JAX, each waits for the devices. On
+CUDA only the join's does, and the others are made two steps late.
 """
 
+import collections
 import math
 from collections.abc import Iterable, Iterator, Mapping
 
@@ -26,6 +28,7 @@ from ddiloco.live.log import logger
 from ddiloco.loop.advice import Sample, count_writes, sample
 from ddiloco.loop.leaves import InPlaceLeaf, Leaf, dtype_of
 from ddiloco.loop.observers import LoopStep, Observer
+from ddiloco.loop.pending import DELAY_STEPS, Pending
 
 _STEPS_IN_A_WRITE = 3
 _VALUES_MIN = 8  # that a write must have changed
@@ -48,6 +51,9 @@ class MasterCheck(Observer):
     self._leaf: Leaf = None  # before the learner's turn
     self._writes = self._comparisons = 0
     self._pause: float = 0  # in steps
+    self._steps = 0
+    # The samples that are yet to be compared, with the steps to do it in.
+    self._due = collections.deque[tuple[int, list[Sample]]]()
 
   def note_join(self, leaves: Mapping[str, Leaf]) -> None:
     """Takes the leaves that the loop has got from the run."""
@@ -55,16 +61,22 @@ class MasterCheck(Observer):
 
   def before_step(self, step: LoopStep) -> None:
     """See `Observer`; raises `RuntimeError` for a stale copy."""
+    self._steps += 1
     self._pause -= 1
-    if self._pause >= 0:
-      return
-    leaf = self._leaf = step.leaves[self._path]
-    self._writes, end = count_writes(leaf), sample(leaf)
+    if self._pause < 0:
+      self._note_step(step.leaves[self._path])
+    while self._due and self._due[0][0] <= self._steps:
+      if _has_gone_back(self._due.popleft()[1]):
+        self._conclude(step.leaves[self._path], step.opt_state)
+
+  def _note_step(self, leaf: Leaf) -> None:
+    self._leaf, self._writes, end = leaf, count_writes(leaf), sample(leaf)
     if len(self._samples) == 3:
+      is_late = self._comparisons > 0 and isinstance(end, Pending)
+      due = self._steps + DELAY_STEPS * is_late
+      self._due.append((due, [*self._samples, end]))
       self._pause = self._comparisons**2
       self._comparisons += 1
-      if _has_gone_back([*self._samples, end]):
-        self._conclude(leaf, step.opt_state)
     self._samples = [] if self._pause > 0 else [*self._samples[-1:], end]
 
   def after_step(self, step: LoopStep) -> None:
@@ -82,7 +94,8 @@ class MasterCheck(Observer):
         "continued from that instead of the run's values. So this learner "
         f"would undo the merges. {_REMEDY}"
       )
-    self._pause = math.inf
+    self._pause, self._samples = math.inf, []
+    self._due.clear()
     logger.warning(
       "a step has taken %r back to its values from before a merge or the "
       "join. That is normal for a solver, but any other loop then learns "
@@ -93,9 +106,10 @@ class MasterCheck(Observer):
 
 
 def _has_gone_back(samples: list[Sample]) -> bool:
-  if len({x.shape for x in samples}) > 1:  # A sharding has changed.
+  arrays = jax.device_get(samples)
+  if len({x.shape for x in arrays}) > 1:  # A sharding has changed.
     return False
-  values = np.array(jax.device_get(samples), np.float64)
+  values = np.array(arrays, np.float64)
   start, old, new, end = values[:, values[1] != values[2]]
   write, least = math.dist(old, new), _ROUNDING * math.hypot(*old)
   steps = math.dist(start, old), math.dist(old, end)

@@ -8,6 +8,7 @@ import jax
 from ddiloco.live.run.constraints import Findings
 from ddiloco.loop.leaves import Leaves
 from ddiloco.loop.mending import Range
+from ddiloco.loop.pending import Pending
 from ddiloco.protocol.learner_types import LearnerState
 from ddiloco.protocol.rules import Rules
 
@@ -27,7 +28,7 @@ class LoopStep:
   leaves: Leaves  # as the step has left them; afterwards, those for the next
   tokens: int = 1
   metrics: dict[str, float] = dataclasses.field(default_factory=dict)
-  marker: jax.Array | None = None  # It is ready when the step is.
+  marker: jax.Array | Pending | None = None  # It is ready when the step is.
   first_losses: list[float] | None = None  # once, when there are enough
   opt_state: object = None  # as the loop has passed it
   holds_weights: bool | None = False  # from `JumpCheck`; None: undecided

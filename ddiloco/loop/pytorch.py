@@ -8,9 +8,7 @@ has joined. It compares them when the first gradient is computed, before any
 optimizer has changed them.
 """
 
-import collections
 import inspect
-import operator
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import cast
@@ -23,14 +21,16 @@ from torch.utils.hooks import unserializable_hook
 
 from ddiloco.algo.fragments import named_leaves
 from ddiloco.config import ConfigError
-from ddiloco.loop import advice, torch_tensors
+from ddiloco.loop import torch_devices, torch_tensors
 from ddiloco.loop.buffers import Buffers
 from ddiloco.loop.leaves import InPlaceLeaf
+from ddiloco.loop.pending import Pending
 from ddiloco.loop.torch_leaf import (
   PLAIN_TYPES,
   TorchLeaf,
   list_instances,
 )
+from ddiloco.loop.torch_listing import Listing, Sampler
 from ddiloco.loop.torch_replicas import Replicas
 from ddiloco.loop.torch_tensors import OptimizerCopies
 from ddiloco.loop.torch_transfers import DTYPES, TorchTransfers
@@ -72,80 +72,6 @@ _UNSUPPORTED = {
   "DeepSpeedEngine": "DeepSpeed",
 }
 _IGNORED = "_ddp_params_and_buffers_to_ignore"
-_KEPT_BYTES_MAX = 1 << 18  # of a tensor whose view outlives a step
-
-
-class _Listing:
-  """Tells quickly whether a step has left every trainable tensor in place."""
-
-  def __init__(self, params: object) -> None:
-    self._tensors, self._structure = _flatten_trainable(params)
-    self._addresses = self._list_addresses()
-
-  def matches(self, params: object) -> bool:
-    tensors, structure = _flatten_trainable(params)
-    return (
-      structure == self._structure
-      and all(map(operator.is_, tensors, self._tensors, strict=True))
-      and self._list_addresses() == self._addresses
-    )
-
-  def _list_addresses(self) -> list[int]:
-    return [x.data_ptr() for x in self._tensors if type(x) in PLAIN_TYPES]
-
-
-class _Sampler:
-  """Copies a line across each tensor, as long as none of them has moved.
-
-  Making the views takes most of the time. But a view would keep a tensor on a
-  device that the script has cleared, so only those of small tensors are kept.
-  """
-
-  def __init__(self, tensors: Sequence[torch.Tensor]) -> None:
-    self.places = _list_places(tensors)
-    self._sizes = [len(_view_line(x.data)) for x in tensors]
-    self._groups: dict[object, list[int]] = collections.defaultdict(list)
-    self._kept: dict[int, torch.Tensor] = {}
-    for i, x in enumerate(tensors):
-      self._groups[x.device, x.dtype].append(i)
-      is_plain = type(x) in PLAIN_TYPES
-      if is_plain and x.untyped_storage().nbytes() <= _KEPT_BYTES_MAX:
-        self._kept[i] = _view_line(x.data)
-
-  def sample(self, tensors: Sequence[torch.Tensor]) -> Callable[[], bytes]:
-    groups, kept, sizes = self._groups.values(), self._kept, self._sizes
-    with torch.no_grad():
-      copies = [
-        torch.cat([kept[i] if i in kept else _view_line(tensors[i]) for i in x])
-        for x in groups
-      ]
-
-    def read() -> bytes:
-      # The groups differ if the script has moved or converted some tensors.
-      lines: dict[int, torch.Tensor] = {}
-      for group, values in zip(groups, copies, strict=True):
-        parts = values.cpu().double().split([sizes[i] for i in group])
-        lines.update(zip(group, parts, strict=True))
-      return b"".join(lines[i].numpy().tobytes() for i in sorted(lines))
-
-    return read
-
-
-def _view_line(tensor: torch.Tensor) -> torch.Tensor:
-  return tensor.as_strided(*advice.plan_line(tensor.shape, tensor.stride()))
-
-
-def _list_places(tensors: Sequence[torch.Tensor]) -> list[object]:
-  return [(type(x) in PLAIN_TYPES and x.data_ptr(), x.shape) for x in tensors]
-
-
-def _flatten_trainable(params: object) -> tuple[list[torch.Tensor], object]:
-  """Returns the trainable tensors, and their names or their tree."""
-  if not isinstance(params, torch.nn.Module):
-    return jax.tree.flatten(params)
-  every = _unwrap(params).named_parameters()
-  named = {name: x for name, x in every if x.requires_grad}
-  return list(named.values()), list(named)
 
 
 class TorchModel:
@@ -163,15 +89,21 @@ class TorchModel:
     self._restore_check: RestoreCheck | None = None
     self._copies = OptimizerCopies(self._leaves)
     self._transfers = TorchTransfers()
-    self._sampler = _Sampler([])
-    self._listed: tuple[_Listing, dict[str, TorchLeaf]] | None = None
+    # These stay valid as long as no tensor has been replaced or moved.
+    self._listing: Listing | None = None
+    self._listed: dict[str, TorchLeaf] = {}
+    self._devices: set[torch.device] = set()  # that the loop runs ahead of
+    self._sampler: Sampler | None = None
 
-  def list_leaves(self, params: object) -> dict[str, TorchLeaf]:
+  def list_leaves(self, params: object) -> Mapping[str, TorchLeaf]:
     """See `Model`. A loop may have replaced a parameter since the last step."""
-    if self._listed is None or not self._listed[0].matches(params):
-      leaves = self._find_leaves(params)
-      self._listed = _Listing(params), leaves
-    return dict(self._listed[1])
+    if self._listing is None or not self._listing.matches(params):
+      self._listed, self._sampler = self._find_leaves(params), None
+      self._listing = Listing(params)
+      tensors = [leaf.tensor for leaf in self._listed.values()]
+      asynchronous = filter(torch_devices.is_asynchronous, tensors)
+      self._devices = {x.device for x in asynchronous}
+    return self._listed
 
   def _find_leaves(self, params: object) -> dict[str, TorchLeaf]:
     leaves, written = {}, self.group.written if self.group else None
@@ -271,28 +203,32 @@ class TorchModel:
       self._restore_check.remove_hooks()
     self._restore_check = None
 
-  def sample(self, leaves: Sequence[InPlaceLeaf]) -> Callable[[], bytes]:
+  def sample(
+    self, leaves: Sequence[InPlaceLeaf], *, is_listed: bool = False
+  ) -> Callable[[], bytes]:
     """See `Model`. A device runs one kernel for many tensors."""
-    tensors = [leaf.tensor for leaf in cast(Sequence[TorchLeaf], leaves)]
-    if _list_places(tensors) != self._sampler.places:
-      self._sampler = _Sampler(tensors)
-    return self._sampler.sample(tensors)
+    sampler = self._sampler if is_listed else None
+    if sampler is None:
+      sampler = Sampler([x.tensor for x in cast(Sequence[TorchLeaf], leaves)])
+    if is_listed:
+      self._sampler = sampler
+    return sampler.sample()
 
-  def finish_step(self, loss: object) -> object:
-    """See `Model`. The learner's thread has streams of its own."""
+  def finish_step(self, loss: object) -> tuple[object, Pending | None]:
+    """See `Model`."""
     self._copies.finish_step()
-    devices = {leaf.tensor.device for leaf in self._leaves.values()}
-    self._transfers.note_streams(x for x in devices if x.type == "cuda")
-    for device in devices:
-      if device.type == "cuda":
-        torch.cuda.current_stream(device).synchronize()
-    return jax.tree.map(_average, loss)
+    self._transfers.note_streams(self._devices)
+    loss = jax.tree.map(_average, loss)
+    return loss, torch_devices.Marker(self._devices) if self._devices else None
 
 
 def _average(value: object) -> object:
-  if isinstance(value, torch.Tensor):
-    return float(value.detach().float().mean())
-  return value
+  if not isinstance(value, torch.Tensor):
+    return value
+  mean = value.detach().float()
+  mean = mean.mean() if mean.ndim else mean
+  is_late = torch_devices.is_asynchronous(mean)
+  return torch_devices.fetch(mean) if is_late else float(mean)
 
 
 def _make_path(name: str) -> str:

@@ -58,7 +58,7 @@ from ddiloco.loop.advice import BatchCheck, LossCheck
 from ddiloco.loop.bounds import BoundCheck
 from ddiloco.loop.first_steps import JumpCheck, is_deleted
 from ddiloco.loop.hosts import Hosts, LoopFollower, expect
-from ddiloco.loop.keeper import BufferKeeper
+from ddiloco.loop.keeper import BufferKeeper, Digests
 from ddiloco.loop.leaves import InPlaceLeaf, Leaves, ProcessGroup, Tree
 from ddiloco.loop.masters import MasterCheck
 from ddiloco.loop.observers import LoopStep, Observer
@@ -175,14 +175,14 @@ class Role(abc.ABC):
     """All processes take part."""
     return {path: x.summarize() for path, x in self.find_buffers().items()}
 
-  def digest_buffers(self, paths: Sequence[str]) -> dict[str, bytes]:
+  def digest_buffers(self, paths: Sequence[str]) -> Digests:
     """See `keeper.Source`."""
     own = self.find_buffers()
     digests = {path: own[path].digest() for path in paths}
     for digest in digests.values():
       if self.hosts is not None and isinstance(digest, jax.Array):
         self.hosts.wait(digest)
-    return {path: np.asarray(x).tobytes() for path, x in digests.items()}
+    return digests
 
   def read_buffers(self, paths: Sequence[str]) -> dict[str, np.ndarray]:
     """See `keeper.Source`. The paths may also be those of merged leaves."""
@@ -420,7 +420,7 @@ class LeaderRole(Role):
     if self.hosts is not None:
       self.hosts.send(messages.WriteBuffers([stored.encode()]))
 
-  def digest_buffers(self, paths: Sequence[str]) -> dict[str, bytes]:
+  def digest_buffers(self, paths: Sequence[str]) -> Digests:
     """See `keeper.Source`."""
     self._send(messages.ReadBuffers(list(paths), only_checksums=True))
     return super().digest_buffers(paths)

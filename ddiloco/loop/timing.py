@@ -21,7 +21,7 @@ import dataclasses
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, Protocol, cast
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -30,6 +30,7 @@ import numpy as np
 from ddiloco.live.log import logger
 from ddiloco.loop.leaves import Leaf, Leaves, dtype_of, on_device
 from ddiloco.loop.observers import LoopStep, Observer
+from ddiloco.loop.pending import Pending
 from ddiloco.loop.place import announce
 from ddiloco.protocol import timing
 from ddiloco.protocol.rules import PERMILLE
@@ -39,6 +40,7 @@ from ddiloco.report import peers
 # the step time starts from them.
 _WAITED_STEPS = 5
 _NUMBERS = (jax.Array, np.ndarray, np.generic, int, float)
+Marker = jax.Array | Pending  # It is ready when its step is.
 
 
 def metrics_of(loss: Any) -> dict[str, Leaf]:
@@ -47,6 +49,8 @@ def metrics_of(loss: Any) -> dict[str, Leaf]:
     return {}
   named = dict(loss) if isinstance(loss, Mapping) else {"loss": loss}
   for name, value in named.items():
+    if isinstance(value, float | Pending):
+      continue
     if isinstance(value, _NUMBERS):
       dtype = dtype_of(value)
       kinds = jnp.floating, jnp.integer, jnp.bool_
@@ -65,28 +69,33 @@ def metrics_of(loss: Any) -> dict[str, Leaf]:
 class DispatchLimiter:
   """Waits for the step before the one that is handed in."""
 
-  def __init__(self, wait: Callable[[jax.Array], Any]) -> None:
+  def __init__(self, wait: Callable[[Marker], Any]) -> None:
     """Takes the function that waits for an array."""
     self._wait, self._steps = wait, 0
-    self.marker: jax.Array | None = None  # is ready when the newest step is
+    self.marker: Marker | None = None  # of the newest step
     self._metrics: dict[str, Leaf] = {}
+    self._owed: list[str] = []  # the metrics that the last step has left out
     self._first_losses: list[float] | None = []  # None: they have been taken
 
   def step(
-    self, before: Leaves, after: Leaves, metrics: dict[str, Leaf]
+    self, marker: Marker | None, metrics: dict[str, Leaf]
   ) -> dict[str, float]:
     """Returns the step's metrics, or the previous ones if it is not done."""
-    marker = _marker(before, after)
     self._steps += 1
     is_early = self._steps <= _WAITED_STEPS
     if (awaited := marker if is_early else self.marker) is not None:
       self._wait(awaited)
-    newest = self._metrics | {
-      name: value
-      for name, value in metrics.items()
-      if is_early or name not in self._metrics or _is_ready(value)
-    }
-    means = {name: self._mean(newest[name]) for name in metrics}
+    newest, self._owed = {x: self._metrics[x] for x in self._owed}, []
+    for name, value in metrics.items():
+      if is_early or _is_ready(value):
+        newest[name] = value
+      elif name in self._metrics:
+        newest[name] = self._metrics[name]
+      elif isinstance(value, Pending):
+        self._owed.append(name)
+      else:  # The next step may donate it.
+        newest[name] = value
+    means = {name: self._mean(value) for name, value in newest.items()}
     if self._first_losses is not None and "loss" in self._metrics:
       if (loss := self._mean(self._metrics["loss"])) is not None:
         self._first_losses.append(loss)
@@ -105,6 +114,8 @@ class DispatchLimiter:
     return losses[: peers.STEPS]
 
   def _mean(self, value: Leaf) -> float | None:
+    if isinstance(value, float):
+      return float(value)
     if isinstance(value, jax.Array):
       if value.is_deleted():  # a later step has donated it
         return None
@@ -118,7 +129,7 @@ def _is_ready(value: Leaf) -> bool:
   return not hasattr(value, "is_ready") or value.is_ready()
 
 
-def _marker(before: Leaves, after: Leaves) -> jax.Array | None:
+def make_marker(before: Leaves, after: Leaves) -> jax.Array | None:
   """A scalar that is ready when the step is; the next step cannot donate it.
 
   A step's results come together, so the last new one stands for them all.
@@ -142,12 +153,6 @@ _PERIODS = 3
 _PAUSE_CHANGE_FACTOR = 2  # of H, for another measurement
 
 
-class _Pending(Protocol):
-  """JAX's type for an array does not declare this method."""
-
-  def is_ready(self) -> bool: ...
-
-
 @dataclasses.dataclass(slots=True)
 class _Period:
   begin_s: float
@@ -164,7 +169,7 @@ class PauseLog(Observer):
 
   def __init__(
     self,
-    wait: Callable[[jax.Array], object],
+    wait: Callable[[Marker], object],
     clock: Callable[[], float] = time.monotonic,
   ) -> None:
     """Takes the function that waits for an array, and a clock in seconds."""
@@ -189,15 +194,15 @@ class PauseLog(Observer):
     elif not state.done:
       self.end(state.learner, step.round, step.interval)
 
-  def begin(self, marker: jax.Array | None = None) -> None:
+  def begin(self, marker: Marker | None = None) -> None:
     """Begins a pause now, or as soon as the step's marker is ready."""
     self._begin_s, self._step_end_s = self._clock(), None
     if self._logged_interval or marker is None:
       return
-    if not cast(_Pending, marker).is_ready():
+    if not _is_ready(marker):
       self._step_end_s = self._watcher.submit(self._await_step, marker)
 
-  def _await_step(self, marker: jax.Array) -> float:
+  def _await_step(self, marker: Marker) -> float:
     self._wait(marker)
     return self._clock()
 

@@ -6,10 +6,14 @@ queue is empty. So copies go through pinned memory, and an event tells when they
 are done. On any other device, copies are ordinary ones, which may wait.
 """
 
+import contextlib
 import functools
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 
+import numpy as np
 import torch
+
+from ddiloco.loop.pending import Fetched, Pending
 
 
 def is_asynchronous(tensor: torch.Tensor) -> bool:
@@ -39,3 +43,62 @@ def get_side_stream(
 ) -> torch.cuda.Stream:
   """Returns the stream on which copies in one direction overlap with steps."""
   return torch.cuda.Stream(device)
+
+
+class Marker(Pending):
+  """Is ready once the devices' current streams have done what is queued now."""
+
+  def __init__(self, devices: Iterable[torch.device]) -> None:
+    self._events = {device: record_event(device) for device in devices}
+
+  def is_ready(self) -> bool:
+    """See `Pending`."""
+    for device, event in self._events.items():
+      with torch.cuda.device(device):  # A new thread would start on GPU 0.
+        if not event.query():
+          return False
+    return True
+
+  def block_until_ready(self) -> None:
+    """See `Pending`."""
+    for device, event in self._events.items():
+      with torch.cuda.device(device):
+        event.synchronize()
+
+  def read(self) -> np.ndarray:
+    """See `Pending`. It has no values."""
+    self.block_until_ready()
+    return np.zeros(0)
+
+
+def to_numpy(tensor: torch.Tensor) -> np.ndarray:
+  """Returns a host tensor's values; in float32 if NumPy lacks its type."""
+  with contextlib.suppress(TypeError):
+    return np.asarray(tensor.numpy())
+  return np.asarray(tensor.float().numpy())
+
+
+Convert = Callable[[torch.Tensor], np.ndarray]
+
+
+class _Download(Marker):
+  def __init__(self, tensor: torch.Tensor, convert: Convert) -> None:
+    self._host = allocate_pinned(tensor.shape, tensor.dtype)
+    self._host.copy_(tensor, non_blocking=True)
+    self._convert = convert
+    super().__init__([tensor.device])
+
+  def read(self) -> np.ndarray:
+    self.block_until_ready()
+    return self._convert(self._host)
+
+
+def fetch(tensor: torch.Tensor, convert: Convert = to_numpy) -> Fetched:
+  """Copies a small tensor to the host, without waiting for a CUDA device.
+
+  The result has the values as of the work that is queued on the current stream.
+  `convert` gets them as a host tensor, in the thread that reads them.
+  """
+  if is_asynchronous(tensor):
+    return _Download(tensor.detach(), convert)
+  return convert(tensor.detach().to("cpu", copy=True))

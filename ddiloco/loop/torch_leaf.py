@@ -9,9 +9,9 @@ import jax
 import numpy as np
 import torch
 
-from ddiloco.algo.importance import Sizes
 from ddiloco.loop import torch_devices, torch_moments
 from ddiloco.loop.leaves import Index, InPlaceLeaf, Moment
+from ddiloco.loop.pending import Fetched, Pending
 from ddiloco.loop.torch_tensors import OptimizerCopies
 from ddiloco.loop.torch_transfers import DTYPES, TorchTransfers, view
 
@@ -90,11 +90,20 @@ class TorchLeaf(InPlaceLeaf):
       own = self.tensor.detach().cpu()
     return bool(torch.equal(own, view(values).to(own.dtype)))
 
-  def measure_sizes(self, index: Index, moment: Moment | None) -> Sizes | None:
+  def sample(self, index: Index) -> Fetched:
+    """See `InPlaceLeaf`."""
+    return torch_devices.fetch(
+      self.select(index), lambda x: x.float().numpy().ravel()
+    )
+
+  def measure_sizes(
+    self, index: Index, moment: Moment | None
+  ) -> Pending | None:
     """See `InPlaceLeaf`."""
     if moment is None or not torch_moments.fits(moment, self.shape):
       moment = self._copies.find_moment(self._path) if self._copies else None
-    return moment and torch_moments.measure(moment, self.shape, index)
+    with self._follow_loop():
+      return moment and torch_moments.measure(moment, self.shape, index)
 
   def has_stale_copy(self) -> bool:
     """See `InPlaceLeaf`."""

@@ -7,18 +7,20 @@ master, and `z` of a schedule-free optimizer.
 A global hook shows which optimizers there are. A master is a tensor that rounds
 to the weight after a step. An optimizer either steps it instead of the weight,
 or holds it in its state, with a wider type. Equal weights get their masters in
-order, and are matched again after each step until they differ.
+order, and are matched again after each step until they differ. On CUDA that
+would wait for the device. So after the first steps, the order is checked two
+steps late, and they are matched again only if it has proved wrong.
 
 A master that is older than the join has overwritten the run's weight by the
 time it is found. So such a weight is copied before the step, and put back.
 """
 
 import collections
-import contextlib
 import functools
+import itertools
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, cast
 
 import numpy as np
 import torch
@@ -29,12 +31,14 @@ from torch.optim.optimizer import (
   register_optimizer_step_pre_hook,
 )
 
-from ddiloco.loop import buffers, torch_moments
+from ddiloco.loop import buffers, torch_devices, torch_moments
 from ddiloco.loop.buffers import Kind, Summary
 from ddiloco.loop.leaves import Moment
+from ddiloco.loop.pending import DELAY_STEPS, Fetched, Pending
 from ddiloco.loop.torch_moments import is_plain
 
 _VALUES_MAX = 64  # of a fingerprint
+_MATCHED_STEPS = 4  # that may wait for a device, once an optimizer is new
 _Fingerprint = tuple[tuple[int, ...], bytes]
 
 
@@ -75,12 +79,15 @@ class OptimizerCopies:
     # In the order of their first steps, with the number of their steps.
     self._optimizers = weakref.WeakKeyDictionary[Optimizer, int]()
     self._hooks: list[torch.utils.hooks.RemovableHandle] = []
-    self._moments: dict[str, Moment | None] = {}
+    self._moments = torch_moments.Averages()
     self._longest: list[str] = []
     self._is_due = False  # whether a new optimizer may have masters
     self._masters: dict[str, _Master] = {}
     self._unsure: list[_Master] = []  # of weights that are equal
     self._owed: dict[str, torch.Tensor] = {}  # from before a stale master
+    self._steps = 0  # since an optimizer was new
+    # The step of a late check of unsure masters, and its results by path.
+    self._check: tuple[int, dict[str, Fetched]] | None = None
 
   def watch(self) -> None:
     """Begins to notice optimizers."""
@@ -122,7 +129,7 @@ class OptimizerCopies:
 
   def find_moment(self, path: str) -> Moment | None:
     """Returns what is known of a weight's squared gradients."""
-    return self._moments.get(path)
+    return self._moments.find(path)
 
   def measure(self, optimizer: Optimizer) -> None:
     """Counts an optimizer's step, and measures the gradients that are due."""
@@ -130,13 +137,15 @@ class OptimizerCopies:
     self._optimizers[optimizer] += 1
     if torch_moments.is_sgd(optimizer):
       return
-    own = {id(x) for group in optimizer.param_groups for x in group["params"]}
+    groups = (group["params"] for group in optimizer.param_groups)
+    own = set(map(id, itertools.chain.from_iterable(groups)))
+    gradients = {}
     for path in list(self._weights) if is_sampled else self._longest:
       master, weight = self._masters.get(path), self._weights[path]
       if id(stepped := master.stepped if master else weight.tensor) in own:
-        steps = 1 if path in self._longest else torch_moments.SAMPLE_EVERY
-        moment = torch_moments.add(self._moments.get(path), stepped.grad, steps)
-        self._moments[path] = moment
+        gradients[path] = stepped.grad
+    self._moments.add({x: gradients.pop(x, None) for x in self._longest})
+    self._moments.add(gradients, torch_moments.SAMPLE_EVERY)
 
   def note(self, optimizer: Optimizer) -> None:
     """Prepares for the first step of an optimizer."""
@@ -163,8 +172,10 @@ class OptimizerCopies:
   def finish_step(self) -> None:
     """Finds the masters, if that is still to do."""
     is_due, self._is_due = self._is_due, False
-    if not (is_due or self._unsure):
+    self._steps = 0 if is_due else self._steps + 1
+    if not (is_due or (self._unsure and self._needs_match())):
       return
+    self._check = None
     candidates = self._unsure
     if is_due:
       candidates = self._list_candidates(list(self._optimizers))
@@ -180,6 +191,35 @@ class OptimizerCopies:
         self._weights[path].store((), values)
       if id(master) in unsure:
         self._owed[path] = values
+
+  def _needs_match(self) -> bool:
+    """Whether to match the unsure masters now; else it checks them late."""
+    is_late = torch_devices.is_asynchronous(self._unsure[0].stepped)
+    if not is_late or self._steps < _MATCHED_STEPS:
+      return True
+    unsure = {id(x) for x in self._unsure}
+    if self._check is None:
+      results = {
+        path: _compare_late(master.stepped, self._weights[path].tensor)
+        for path, master in self._masters.items()
+        if id(master) in unsure
+      }
+      self._check = self._steps, results
+    if self._steps < self._check[0] + DELAY_STEPS:
+      return False
+    found = {path: np.asarray(x) for path, x in self._check[1].items()}
+    self._check = None
+    if any(x[0] for x in found.values()):
+      return True
+    keys = {
+      path: (self._weights[path].tensor.shape, x.tobytes())
+      for path, x in found.items()
+    }
+    counts = collections.Counter(keys.values())
+    twins = [path for path, key in keys.items() if counts[key] > 1]
+    self._unsure = [self._masters[path] for path in twins]
+    self._owed = {k: x for k, x in self._owed.items() if k in twins}
+    return False
 
   def _list_candidates(self, optimizers: list[Optimizer]) -> list[_Master]:
     own = {id(x.tensor) for x in self._weights.values()}
@@ -260,8 +300,18 @@ def _group(
 
 
 def _make_fingerprint(tensor: torch.Tensor, dtype: torch.dtype) -> _Fingerprint:
-  values = tensor.detach().reshape(-1)[:: tensor.numel() // _VALUES_MAX | 1]
-  return tuple(tensor.shape), values.to("cpu", dtype).double().numpy().tobytes()
+  values = _thin_out(tensor).to("cpu", dtype)
+  return tuple(tensor.shape), values.double().numpy().tobytes()
+
+
+def _thin_out(tensor: torch.Tensor) -> torch.Tensor:
+  return tensor.detach().reshape(-1)[:: tensor.numel() // _VALUES_MAX | 1]
+
+
+def _compare_late(master: torch.Tensor, weight: torch.Tensor) -> Fetched:
+  """Returns whether they differ, followed by the weight's fingerprint."""
+  differs = weight.ne(master.detach().to(weight)).any()
+  return torch_devices.fetch(torch.cat([differs[None], _thin_out(weight)]))
 
 
 _ROW_WORDS = 4099  # a prime, so that it shares no period with a tensor's rows
@@ -279,14 +329,14 @@ class TorchBuffer:
       flat = flat.clone(memory_format=torch.contiguous_format)
     return flat.view(torch.uint8)
 
-  def digest(self) -> bytes:
+  def digest(self) -> Fetched:
     """See `Buffer`. Of a large tensor, only sums leave the device."""
     data = self._view_bytes()
     if whole := data.numel() - data.numel() % (4 * _ROW_WORDS):
       rows = data[:whole].view(torch.int32).view(-1, _ROW_WORDS)
       sums = [rows.sum(i, dtype=torch.int32).view(torch.uint8) for i in (0, 1)]
       data = torch.cat([*sums, data[whole:]])
-    return xxhash.xxh3_64_digest(data.cpu().numpy())
+    return torch_devices.fetch(data, _hash)
 
   def summarize(self) -> Summary:
     """See `Buffer`."""
@@ -303,9 +353,14 @@ class TorchBuffer:
 
   def _read(self, *, copy: bool) -> np.ndarray:
     values = self._tensor.detach().resolve_conj().to("cpu", copy=copy)
-    with contextlib.suppress(TypeError):  # NumPy lacks bfloat16 and FP8.
-      return np.asarray(values.numpy())
-    return np.asarray(values.float().numpy())
+    return torch_devices.to_numpy(values)
+
+  def read_later(self, bytes_max: int) -> tuple[Pending, int] | None:
+    """See `Buffer`."""
+    tensor = self._tensor.detach().resolve_conj()
+    if tensor.nbytes > bytes_max or not torch_devices.is_asynchronous(tensor):
+      return None
+    return cast(Pending, torch_devices.fetch(tensor)), tensor.nbytes
 
   def write(self, values: np.ndarray) -> None:
     """See `Buffer`."""
@@ -315,6 +370,10 @@ class TorchBuffer:
         tensor.copy_(new)
     else:
       tensor.data = new.to(tensor.device, tensor.dtype, copy=True)
+
+
+def _hash(data: torch.Tensor) -> np.ndarray:
+  return np.frombuffer(xxhash.xxh3_64_digest(data.numpy()), np.uint8)
 
 
 class _UnsetBuffer:
@@ -333,6 +392,9 @@ class _UnsetBuffer:
 
   def read(self) -> np.ndarray:
     return np.zeros(0, np.float32)
+
+  def read_later(self, bytes_max: int) -> None:
+    return None
 
   def write(self, values: np.ndarray) -> None:
     tensor = torch.tensor(values, device=self._device)

@@ -1,7 +1,6 @@
 """What `join` and `load_params` do with a PyTorch module, or refuse."""
 
 import time
-import types
 
 import numpy as np
 import pytest
@@ -125,22 +124,24 @@ def test_replaced_and_newly_tied_parameters_are_noticed(as_dict):
   assert list_leaves().keys() == {"a"}
 
 
-def test_a_step_is_awaited_on_the_parameters_own_devices(monkeypatch):
-  from ddiloco.loop import pytorch
+def test_any_change_of_a_module_renews_its_listing():
+  from ddiloco.loop.torch_listing import Listing
 
-  tensors = {name: torch.zeros(2) for name in "abcd"}
-  model, awaited = pytorch.TorchModel(tensors), []
-  devices = map(torch.device, ("cuda:1", "cpu", "cuda:3", "cuda:1"))
-  leaves = model.list_leaves(tensors).values()
-  for leaf, device in zip(leaves, devices, strict=True):
-    leaf.tensor = types.SimpleNamespace(device=device)
-
-  def get_stream(device):
-    return types.SimpleNamespace(synchronize=lambda: awaited.append(device))
-
-  monkeypatch.setattr(torch.cuda, "current_stream", get_stream)
-  assert model.finish_step(torch.tensor([1.0, 2.0])) == 1.5
-  assert sorted(map(str, awaited)) == ["cuda:1", "cuda:3"]
+  nn = torch.nn
+  for change in [
+    lambda x: x.append(nn.Linear(2, 2)),
+    lambda x: x.__delitem__(1),
+    lambda x: x.__setitem__(0, nn.Linear(2, 2)),
+    lambda x: x[1].register_parameter("new", nn.Parameter(torch.ones(1))),
+    lambda x: x[0].bias.requires_grad_(False),
+    lambda x: setattr(x[0].bias, "data", x[0].bias.data[:1]),
+    lambda x: x.double(),
+  ]:
+    module = nn.Sequential(nn.Linear(2, 2), nn.ReLU())
+    listing = Listing(module)
+    assert listing.matches(module)
+    change(module)
+    assert not listing.matches(module)
 
 
 @pytest.fixture(name="group")

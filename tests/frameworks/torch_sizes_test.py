@@ -7,12 +7,15 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
+import jax
 import numpy as np
 import pytest
 
 import ddiloco
 from ddiloco.algo import importance
 from ddiloco.algo.fragments import make_layout
+from ddiloco.engine.arrays import size_bytes
+from ddiloco.engine.learner.encoding import UpdateEncoder
 from ddiloco.loop import gradient_sizes
 from tests.frameworks.common import pause
 from tests.live import processes
@@ -86,7 +89,7 @@ def measure(weights, step, steps=1):
       model.finish_step(None)
   finally:
     model.stop_watching()
-  return layout, [sizes.measure(p, tensors) for p in range(3)]
+  return layout, jax.device_get([sizes.measure(p, tensors) for p in range(3)])
 
 
 def check(weights, step, paths=SHAPES, times=1.0, steps=1):
@@ -202,8 +205,8 @@ def test_no_rare_row_is_missed_and_many_weights_cost_little(monkeypatch):
   weights["table"] = torch.zeros(40, 4)
   adam, model = optim.Adam(weights.values()), pytorch.TorchModel(weights)
   leaves = model.list_leaves(weights)
-  add = mock.Mock(wraps=torch_moments.add)
-  monkeypatch.setattr(torch_moments, "add", add)
+  add = mock.Mock(wraps=torch_moments._sum_squares)
+  monkeypatch.setattr(torch_moments, "_sum_squares", add)
   model.watch(is_new=True)
   for row in range(40):
     for x in weights.values():
@@ -211,10 +214,33 @@ def test_no_rare_row_is_missed_and_many_weights_cost_little(monkeypatch):
     weights["table"].grad[row] = 1
     adam.step()
   model.stop_watching()
-  assert all(
-    (x.measure_sizes((), None).rows > 0).all() for x in leaves.values()
-  )
-  assert add.call_count < 40 * len(weights) / 3
+  sizes = [np.asarray(x.measure_sizes((), None)) for x in leaves.values()]
+  assert all((x > 0).all() for x in sizes)
+  assert add.call_count < 2 * 40
+  measured = sum(len(x.args[0]) for x in add.call_args_list)
+  assert measured == 40 + 320 * sum(map(torch_moments.is_sampled, range(40)))
+
+
+def test_equal_tables_are_measured_in_every_step_unless_there_are_longer_ones():
+  tables = {f"table{i}": (100, 4) for i in range(40)}
+  assert len(torch_moments.list_longest(tables)) == 32
+  assert torch_moments.list_longest(tables | {"head": (4, 200)}) == ["head"]
+  assert torch_moments.list_longest({"a": (), "b": (3,)}) == ["b", "a"]
+
+
+@pytest.mark.parametrize("shape", [(), (5,), (6, 3), (400, 300), (600, 500)])
+def test_weights_that_are_measured_together_keep_their_own_averages(shape):
+  """Each has a gradient in other steps, as experts have."""
+  together, alone = torch_moments.Averages(), torch_moments.Averages()
+  for paths in "abc", "abc", "ab", "bc", "cba", "d", "abcd":
+    gradients = {path: torch.randn(shape) for path in paths}
+    together.add(gradients)
+    for path, gradient in gradients.items():
+      alone.add({path: gradient})
+  for path in "abcd":
+    torch.testing.assert_close(
+      *(x.find(path).arrays for x in (together, alone))
+    )
 
 
 @pytest.mark.parametrize("period", range(1, 17))
@@ -240,12 +266,13 @@ def test_a_piece_has_its_part_of_the_sizes(shape, index):
   grad = torch.ones(shape)
   for axis, n in enumerate(shape):
     grad *= torch.rand(n).reshape(n, *[1] * (len(shape) - axis - 1)) + 0.1
-  found = torch_moments.measure(torch_moments.add(None, grad), shape, index)
-  expected = importance.measure(grad.square().numpy()[index])
-  for one, other in zip(found, expected, strict=True):
-    np.testing.assert_allclose(
-      *map(np.float32, (one, other)), 0.02, strict=True
-    )
+  (averages := torch_moments.Averages()).add({"w": grad})
+  found = torch_moments.measure(averages.find("w"), shape, index)
+  averages.add({"w": grad})  # It is read later, in another thread.
+  expected = size_bytes.join([importance.measure(grad.square().numpy()[index])])
+  np.testing.assert_allclose(
+    *map(np.float32, (np.asarray(found), expected)), 0.02, strict=True
+  )
 
 
 class History(list):
@@ -273,6 +300,13 @@ def test_a_loop_sends_its_sizes_without_a_new_line(tmp_path, monkeypatch):
   updates, model = sent_sizes.Updates(monkeypatch), torch.nn.Linear(16, 8)
   history = History(model)
   adam = optim.Adam(model.parameters(), betas=(0.9, 0.5))
+  captured, settle = [], UpdateEncoder.settle
+
+  def capture(encoder, command):  # as a snapshot does
+    captured.extend(x for y in encoder.capture().values() for x in y.sizes)
+    settle(encoder, command)
+
+  monkeypatch.setattr(UpdateEncoder, "settle", capture)
   with ddiloco.join(tmp_path, model, learner=0, **SETTINGS) as island:
     with pytest.raises(TypeError, match="PyTorch optimizer is found without"):
       island.step(model, 1, opt_state=adam)
@@ -284,6 +318,7 @@ def test_a_loop_sends_its_sizes_without_a_new_line(tmp_path, monkeypatch):
       adam.zero_grad()
       island.step(model, 1)
   updates.check(history)
+  assert {type(x) for x in captured} == {np.ndarray}
 
 
 @pytest.mark.live

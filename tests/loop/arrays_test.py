@@ -13,7 +13,7 @@ from ddiloco.config import ConfigError
 from ddiloco.loop import initial, place, ties
 from ddiloco.loop import program as program_lib
 from ddiloco.loop.leaves import Tree, is_replicated, numeric_leaves
-from ddiloco.loop.timing import DispatchLimiter, metrics_of
+from ddiloco.loop.timing import DispatchLimiter, make_marker, metrics_of
 from ddiloco.protocol.learner_types import ApplyFragments, Encode, Step
 from ddiloco.protocol.messages import Contribution
 
@@ -304,14 +304,14 @@ def test_a_loop_waits_for_the_step_before_even_if_that_is_donated():
   leaves = {"w": jnp.zeros(4)}
   for _ in range(8):
     before, leaves = leaves, step(leaves)
-    pace.step(before, leaves, {})
+    pace.step(make_marker(before, leaves), {})
   assert awaited == [1, 2, 3, 4, 5, 5, 6, 7]
 
 
 def test_losses_of_a_scan_are_averaged():
   pace = DispatchLimiter(jax.block_until_ready)
   loss = {"loss": jnp.array([1, 2], jnp.bfloat16), "tokens": np.int64(3)}
-  assert pace.step({}, {}, metrics_of(loss)) == {"loss": 1.5, "tokens": 3}
+  assert pace.step(None, metrics_of(loss)) == {"loss": 1.5, "tokens": 3}
   for bad in ("low", {"loss": {"a": 1}}, np.zeros(0)):
     with pytest.raises(TypeError, match="loss has 'loss' as"):
       metrics_of(bad)

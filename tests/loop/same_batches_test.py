@@ -100,6 +100,6 @@ def test_the_first_losses_do_not_depend_on_when_they_are_ready(monkeypatch):
   monkeypatch.setattr(timing, "_is_ready", lambda _: rng.random() < 0.5)
   limiter, taken = timing.DispatchLimiter(lambda _: None), []
   for step in range(2 * STEPS + 2):
-    limiter.step({}, {}, {"loss": jnp.float32(step)})
+    limiter.step(None, {"loss": jnp.float32(step)})
     taken.append(limiter.take_first_losses())
   assert list(filter(None, taken)) == [list(range(STEPS))]

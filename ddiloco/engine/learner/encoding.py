@@ -375,7 +375,9 @@ class UpdateEncoder:
     merged = {(t, backlog.MERGED): x for t, x in self._merged.items()}
     # The processes of an island must agree on which arrays are on the devices.
     return {
-      key: x._replace(payloads=_read_payloads(self._await(x)))
+      key: x._replace(
+        payloads=_read_payloads(self._await(x)), sizes=_read_sizes(x)
+      )
       for key, x in (self._pending | merged).items()
     }
 
@@ -404,6 +406,13 @@ def _leave_out(encoded: Encoded, p: int) -> Encoded:
     {q: x for q, x in dict(encoded.payloads).items() if q != p},
     [encoded.norms[i] for i in kept],
     {q: x for q, x in encoded.residuals.items() if q != p},
+  )
+
+
+def _read_sizes(encoded: Encoded) -> tuple[Array, ...]:
+  """Returns them as arrays, which a PyTorch loop's are not until then."""
+  return tuple(
+    x if isinstance(x, jax.Array) else np.asarray(x) for x in encoded.sizes
   )
 
 
