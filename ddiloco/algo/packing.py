@@ -2,11 +2,15 @@
 
 The chunks are a learner's arrays, in NumPy or in JAX. A piece that is shorter
 than a block keeps its shape, and is an array of its own after the others.
+
+In JAX, one call packs a whole fragment, and one unpacks it. The pieces lie in
+the order of their shapes, so fragments with the same shapes share a program.
 """
 
 import functools
+import itertools
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -55,6 +59,14 @@ class Segment(NamedTuple):
     return arrays[self.array].ravel()[self.start : stop].reshape(self.shape)
 
 
+class _Places(NamedTuple):
+  """Where the packed pieces lie, if the chunks are laid end to end."""
+
+  shapes: Shapes
+  starts: tuple[int, ...]
+  edges: tuple[int, ...]  # where the chunks begin, followed by their end
+
+
 class Packing:
   """Converts between the pieces of each fragment and a learner's arrays."""
 
@@ -71,10 +83,21 @@ class Packing:
     ]
     self.has_chunks = any(packed)
     grid = partition.choose_grid(packed, block_size or 1, _ROOM)
-    self._chunks = [  # without the loose pieces
-      partition.arrange(shapes, loose, grid)[: -len(loose) or None]
+    self._chunks = [
+      _arrange(shapes, loose, grid)
       for shapes, loose in zip(self._pieces, self._loose, strict=True)
     ]
+    self._shapes = [
+      (*(x.shape for x in chunks), *loose.values())
+      for chunks, loose in zip(self._chunks, self._loose, strict=True)
+    ]
+    self._order: list[list[int]] = []  # of the packed pieces
+    self._places: list[_Places] = []
+    for shapes, chunks in zip(self._pieces, self._chunks, strict=True):
+      edges, starts = partition.find_starts(chunks)
+      own = tuple(shapes[i] for i in starts)
+      self._order.append(list(starts))
+      self._places.append(_Places(own, tuple(starts.values()), tuple(edges)))
     self._segments: dict[int, list[Segment]] = {}
 
   def count_chunks(self, p: int) -> int:
@@ -83,7 +106,7 @@ class Packing:
 
   def shapes(self, p: int) -> Shapes:
     """Returns the shapes of fragment p's arrays."""
-    return *(x.shape for x in self._chunks[p]), *self._loose[p].values()
+    return self._shapes[p]
 
   def list_shardings(self, p: int, of_pieces: Shardings) -> Shardings:
     """Returns those of the arrays. Chunks need all pieces on one device."""
@@ -92,35 +115,33 @@ class Packing:
   def list_dtypes(self, p: int, dtypes: Sequence[np.dtype]) -> list[np.dtype]:
     """Returns types for the arrays that can hold pieces of these types."""
     loose = self._loose[p]
-    found = {x for i, x in enumerate(dtypes) if i not in loose}
-    if len(found) > 1:
-      found = {np.dtype("f8" if np.dtype("f8") in found else "f4")}
-    return [*found] * self.count_chunks(p) + [dtypes[i] for i in loose]
+    packed = [dtypes[i] for i in self._order[p]]
+    chunks = [_find_common(packed)] * self.count_chunks(p) if packed else []
+    return chunks + [dtypes[i] for i in loose]
 
   def pack(self, p: int, pieces: Sequence[Any]) -> Arrays:
     """Returns the arrays of fragment p, in NumPy or JAX like the pieces."""
-    if not (chunks := self._chunks[p]):
+    if not (packed := [pieces[i] for i in self._order[p]]):
       return tuple(pieces)
-    dtype = self.list_dtypes(p, [x.dtype for x in pieces])[0]
-    edges, starts = partition.find_starts(chunks)
-    flat = _gather(
-      [pieces[i] for i in starts], starts.values(), edges[-1], dtype
-    )
-    arrays = _scatter(flat, edges[:-1], [x.shape for x in chunks])
-    return *arrays, *(pieces[i] for i in self._loose[p])
+    places = self._places[p]
+    if isinstance(packed[0], np.ndarray):
+      chunks = _pack_on_host(places, packed)
+    else:
+      chunks = _jit_packer(places, packed[0].sharding)(packed)
+    return *chunks, *(pieces[i] for i in self._loose[p])
 
   def unpack(self, p: int, arrays: Sequence[Any]) -> Arrays:
     """The inverse of `pack`, but the pieces get the types of the arrays."""
     if not (count := self.count_chunks(p)):
       return tuple(arrays)
-    edges, starts = partition.find_starts(self._chunks[p])
-    flat = _gather(arrays[:count], edges[:-1], edges[-1], arrays[0].dtype)
-    pieces = _scatter(
-      flat, starts.values(), [self._pieces[p][i] for i in starts]
-    )
-    indices = *starts, *self._loose[p]
+    places, chunks = self._places[p], tuple(arrays[:count])
+    if isinstance(chunks[0], np.ndarray):
+      pieces = _unpack_on_host(places, chunks)
+    else:
+      pieces = _jit_unpacker(places)(chunks)
+    indices = *self._order[p], *self._loose[p]
     by_piece = dict(zip(indices, (*pieces, *arrays[count:]), strict=True))
-    return tuple(by_piece[i] for i in range(len(by_piece)))
+    return tuple([by_piece[i] for i in range(len(by_piece))])
 
   def pack_payload(self, p: int, codec: Codec, payload: Payload) -> Payload:
     """Returns the parts of the arrays, given those of the pieces."""
@@ -172,53 +193,71 @@ def _locate(box: Index, piece: Piece) -> Index:
   return tuple(slice(x.start + shift, x.stop + shift) for x, shift in pairs)
 
 
-def _gather(
-  values: Sequence[Any], starts: Iterable[int], size: int, dtype: np.dtype
-) -> Any:
-  """Returns a vector with these arrays at these places, and otherwise zeros.
-
-  Arrays of JAX take a call each. A program for all of them would have to be
-  compiled for nearly every fragment.
-  """
-  if len(values) == 1 and values[0].shape == (size,):
-    return values[0]
-  pairs = zip(values, starts, strict=True)
-  if isinstance(values[0], np.ndarray):
-    flat = partition.allocate((size,), dtype)
-    flat.view(np.uint8).fill(0)
-    for x, start in pairs:
-      flat[start : start + x.size] = x.ravel()
-    return flat
-  vector = _make_zeros(values[0].sharding)(size, dtype)
-  for x, start in pairs:
-    vector = _write(vector, x, np.int32(start))
-  return vector
+def _arrange(
+  shapes: Shapes, loose: Collection[int], grid: partition.Grid
+) -> list[partition.Chunk]:
+  """Returns the chunks of the pieces that are not loose."""
+  packed = (i for i in range(len(shapes)) if i not in loose)
+  order = sorted(packed, key=shapes.__getitem__)
+  return [
+    chunk._replace(
+      spans=tuple(x._replace(tensor=order[x.tensor]) for x in chunk.spans)
+    )
+    for chunk in partition.arrange(tuple(shapes[i] for i in order), {}, grid)
+  ]
 
 
-def _scatter(
-  flat: Any, starts: Iterable[int], shapes: Sequence[Shape]
-) -> Arrays:
-  """The inverse of `_gather`."""
-  if list(shapes) == [flat.shape]:
-    return (flat,)
-  pairs = zip(starts, shapes, strict=True)
-  if isinstance(flat, np.ndarray):
-    return tuple(flat[i : i + math.prod(x)].reshape(x) for i, x in pairs)
-  return tuple(_read(flat, np.int32(i), shape) for i, shape in pairs)
+def _find_common(dtypes: Iterable[np.dtype]) -> np.dtype:
+  """Returns a type that can hold values of all these types."""
+  if len(found := set(dtypes)) == 1:
+    return found.pop()
+  return np.dtype("f8" if np.dtype("f8") in found else "f4")
+
+
+def _pack_on_host(places: _Places, pieces: Sequence[np.ndarray]) -> Arrays:
+  dtype = _find_common(x.dtype for x in pieces)
+  flat = partition.allocate((places.edges[-1],), dtype)
+  flat.view(np.uint8).fill(0)
+  for x, start in zip(pieces, places.starts, strict=True):
+    flat[start : start + x.size] = x.ravel()
+  return tuple(flat[i:j] for i, j in itertools.pairwise(places.edges))
+
+
+def _unpack_on_host(places: _Places, chunks: Sequence[np.ndarray]) -> Arrays:
+  flat = np.concatenate(chunks) if len(chunks) > 1 else chunks[0]
+  pairs = zip(places.starts, places.shapes, strict=True)
+  return tuple(flat[i : i + math.prod(x)].reshape(x) for i, x in pairs)
 
 
 @functools.cache
-def _make_zeros(where: Sharding) -> jax.stages.Wrapped:
-  return jax.jit(jnp.zeros, static_argnums=(0, 1), out_shardings=where)
+def _jit_packer(places: _Places, where: Sharding) -> jax.stages.Wrapped:
+  """Jitted: pieces -> chunks. One program takes committed pieces and others."""
+
+  def pack(pieces: Sequence[jax.Array]) -> Arrays:
+    dtype, parts = _find_common(x.dtype for x in pieces), []
+    rooms = np.diff([*places.starts, places.edges[-1]])
+    for x, room in zip(pieces, rooms, strict=True):
+      parts += [x.astype(dtype).ravel(), jnp.zeros(room - x.size, dtype)]
+    flat = jnp.concatenate([x for x in parts if x.size])
+    return tuple(flat[i:j] for i, j in itertools.pairwise(places.edges))
+
+  return jax.jit(pack, in_shardings=where, out_shardings=where)
 
 
-@functools.partial(jax.jit, donate_argnums=0)
-def _write(flat: jax.Array, x: jax.Array, start: jax.Array) -> jax.Array:
-  values = x.astype(flat.dtype).ravel()
-  return jax.lax.dynamic_update_slice(flat, values, (start,))
+@functools.cache
+def _jit_unpacker(places: _Places) -> jax.stages.Wrapped:
+  """Jitted: chunks -> pieces."""
 
+  def unpack(chunks: Sequence[jax.Array]) -> Arrays:
+    flat = jnp.concatenate(chunks)
+    # With starts that it cannot see, XLA compiles one kernel for each shape
+    # instead of one for each piece.
+    starts = jax.lax.optimization_barrier(list(map(np.int32, places.starts)))
+    return tuple(
+      jax.lax.dynamic_slice_in_dim(
+        flat, start, math.prod(shape), allow_negative_indices=False
+      ).reshape(shape)
+      for start, shape in zip(starts, places.shapes, strict=True)
+    )
 
-@functools.partial(jax.jit, static_argnums=2)
-def _read(flat: jax.Array, start: jax.Array, shape: Shape) -> jax.Array:
-  values = jax.lax.dynamic_slice(flat, (start,), (math.prod(shape),))
-  return values.reshape(shape)
+  return jax.jit(unpack)

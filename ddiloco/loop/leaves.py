@@ -11,9 +11,9 @@ in place.
 
 import abc
 import collections
-import contextlib
 import functools
 import math
+import operator
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
@@ -238,6 +238,7 @@ _NUMERIC = (jax.Array, np.ndarray, np.generic, int, float, complex, InPlaceLeaf)
 _F32 = np.dtype(np.float32)
 _FLOAT64_MAX = 2**20  # From here on, float32 has no tenths.
 _FLAX_FP8 = "_overwrite_with_gradient"
+_get_aval = operator.attrgetter("aval")
 
 
 class Form(NamedTuple):
@@ -373,12 +374,8 @@ def to_home(leaf: Leaf, form: Form, home: Sharding) -> jax.Array:
 
 def moved(array: jax.Array, where: Sharding) -> jax.Array:
   """A committed array with this sharding; no copy if it lies there already."""
-  if array.sharding == where and array.committed:
-    return array
-  if array.sharding == where and where.num_devices == 1:
-    # device_put would take a fifth of the time that island.step needs.
-    with contextlib.suppress(TypeError):
-      return _relabelled(array, committed=True)
+  if array.sharding == where:
+    return committed(array)
   if array.is_fully_addressable and not where.is_fully_addressable:
     # Only replicated homes are given to a process's own arrays. device_put
     # would compare the values of all processes.
@@ -401,12 +398,24 @@ def from_home(array: jax.Array, form: Form) -> Leaf:
     stack = _stacker(form.replicas, automatic(stacked))
     array = stack(moved(array, _replicated(stacked)))
   array = moved(array, where)
-  return array if form.committed else _uncommitted(array)
+  return array if form.committed else uncommitted(array)
 
 
-def _uncommitted(array: jax.Array) -> jax.Array:
+def committed(array: jax.Array) -> jax.Array:
+  """The array, bound to the devices on which it lies."""
+  if array.committed:
+    return array
+  if array.sharding.num_devices == 1:
+    try:  # device_put would take a fifth of the time that island.step needs.
+      return _relabelled(array, committed=True)
+    except TypeError:
+      pass
+  return jax.device_put(array, array.sharding)
+
+
+def uncommitted(array: jax.Array) -> jax.Array:
   """The array, free to follow the other arguments of a jitted function."""
-  if array.sharding.num_devices > 1:
+  if not array.committed or array.sharding.num_devices > 1:
     return array
   try:  # JAX's public way leads through the host.
     return _relabelled(array, committed=False)
@@ -438,6 +447,8 @@ def cast(
   """The arrays with these types; those that have theirs are not copied."""
   result = list(arrays)
   other = [i for i, x in enumerate(arrays) if x.dtype != dtypes[i]]
+  if not other:
+    return tuple(result)
   is_divided = compiling.is_divided([arrays[i].sharding for i in other])
   for group in [[i] for i in other] if is_divided else [other]:
     wanted = tuple((dtypes[i], arrays[i].sharding) for i in group)
@@ -545,6 +556,8 @@ class Tree:
     leaves = numeric_leaves(params)
     self._names = list(leaves)
     self._types: list[Any] | None = None
+    # It is replaced when `leaves` finds other types; None: they are unknown.
+    self.signature: object = None
     try:
       left_out = frozen_paths(self._names, frozen)
     except ValueError as error:
@@ -576,7 +589,7 @@ class Tree:
     """The leaves by their paths; `ValueError` if they are not the run's."""
     try:  # This is done in every step, so the quick way comes first.
       flat = self._structure.flatten_up_to(params)
-      if (types := [leaf.aval for leaf in flat]) == self._types:
+      if (types := list(map(_get_aval, flat))) == self._types:
         self._types = types  # the next step's are the very same objects
         return dict(zip(self._names, flat, strict=True))
     except ValueError, AttributeError:
@@ -585,6 +598,7 @@ class Tree:
     for name in sorted(leaves.keys() | set(self._names)):
       self._check(name, leaves.get(name))
     self._types = types if all(map(_is_array, leaves.values())) else None
+    self.signature = object() if self._types else None
     return leaves
 
   def _check(self, name: str, leaf: Leaf | None) -> None:

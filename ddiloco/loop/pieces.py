@@ -4,7 +4,7 @@ from collections.abc import (
   MutableSequence,
   Sequence,
 )
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -19,7 +19,17 @@ from ddiloco.loop.leaves import (
 )
 
 Arrays = tuple[jax.Array, ...]
-_F32 = np.dtype(np.float32)
+_F32, _F64 = np.dtype(np.float32), np.dtype(np.float64)
+
+
+class _Kind(NamedTuple):
+  """What the leaves' types say of a fragment."""
+
+  dtypes: list[np.dtype]  # of its pieces on a device
+  has_float64: bool
+  # They are whole tensors of one type, which lie with the fragment's chunks. So
+  # they are packed and unpacked without a look at each.
+  is_simple: bool
 
 
 class LeafPieces(DevicePieces):
@@ -33,6 +43,10 @@ class LeafPieces(DevicePieces):
       for shape, home in zip(self._shapes, homes, strict=True)
     ]
     super().__init__(layout, specs)
+    self._tensors = [[x.tensor for x in pieces] for pieces in self._pieces]
+    self._signature: object = None
+    self._is_settled = False
+    self._kinds: dict[int, _Kind] = {}  # by fragment, for that signature
     self.shardings = [
       packing.list_shardings(*x) for x in enumerate(self.shardings)
     ]
@@ -43,12 +57,48 @@ class LeafPieces(DevicePieces):
 
   def at_home(self, i: int, leaf: Leaf) -> jax.Array:
     """Tensor i at its home."""
+    if self._is_plain(i, leaf):
+      return forms.committed(leaf)
     return forms.to_home(leaf, self.form(i, leaf), self.homes[i])
+
+  def _is_plain(self, i: int, leaf: Leaf) -> bool:
+    """Whether a leaf is tensor i at its home, though perhaps not committed."""
+    is_at_home = getattr(leaf, "sharding", None) == self.homes[i]
+    return is_at_home and leaf.ndim == len(self._shapes[i])
+
+  def expect(self, signature: object) -> None:
+    """Takes the `Tree.signature` of the leaves that later calls get.
+
+    It counts from its second step, because a first one may be undone in part.
+    """
+    self._is_settled = signature is not None and signature is self._signature
+    if not self._is_settled:
+      self._signature, self._kinds = signature, {}
+
+  def _find_kind(self, p: int, leaves: Sequence[Leaf]) -> _Kind:
+    if p in self._kinds:
+      return self._kinds[p]
+    own = [(i, leaves[i]) for i in self._tensors[p]]
+    found = [forms.dtype_of(x) for _, x in own]
+    dtypes = list(map(jax.dtypes.canonicalize_dtype, found))
+    is_simple = (
+      self._packing.has_chunks
+      and not self._cut[p]
+      and len(set(dtypes)) == 1
+      and all(self._is_plain(*x) for x in own)
+    )
+    kind = _Kind(dtypes, _F64 in found, is_simple)
+    if self._is_settled:
+      self._kinds[p] = kind
+    return kind
 
   def dtypes(self, p: int, leaves: Sequence[Leaf]) -> list[np.dtype]:
     """The types that the pieces of fragment p have in the leaves."""
-    dtypes = [forms.dtype_of(leaves[x.tensor]) for x in self._pieces[p]]
-    return [np.dtype(jax.dtypes.canonicalize_dtype(x)) for x in dtypes]
+    return self._find_kind(p, leaves).dtypes
+
+  def has_float64(self, p: int, leaves: Sequence[Leaf]) -> bool:
+    """Whether a leaf of fragment p is wider than its pieces."""
+    return self._find_kind(p, leaves).has_float64
 
   def _own(
     self, pieces: Sequence[Any], leaves: Sequence[Leaf]
@@ -62,7 +112,10 @@ class LeafPieces(DevicePieces):
 
   def take_narrow(self, p: int, leaves: Sequence[Leaf]) -> Arrays:
     """See `Parameters`."""
-    return self._packing.pack(p, super().take(p, leaves))
+    if not self._find_kind(p, leaves).is_simple:
+      return self._packing.pack(p, super().take(p, leaves))
+    arrays = self._packing.pack(p, [leaves[i] for i in self._tensors[p]])
+    return tuple(map(forms.committed, arrays))
 
   def copy_out(self, p: int, leaves: Sequence[Leaf]) -> Sequence[jax.Array]:
     """The same, but reading the result may have to wait for a copy."""
@@ -83,9 +136,15 @@ class LeafPieces(DevicePieces):
     self, p: int, leaves: MutableSequence[Leaf], values: Sequence[jax.Array]
   ) -> None:
     """See `DevicePieces`."""
-    tensors = [piece.tensor for piece in self._pieces[p]]
-    before = {i: self.form(i, leaves[i]) for i in tensors}
-    pieces = self._packing.unpack(p, values)
-    super().put(p, leaves, forms.cast(pieces, self.dtypes(p, leaves)))
-    for i, form in before.items():
-      leaves[i] = forms.from_home(leaves[i], form)
+    before = {i: leaves[i] for i in self._tensors[p]}
+    dtypes, _, is_simple = self._find_kind(p, leaves)
+    if is_simple and len(flags := {x.committed for x in before.values()}) == 1:
+      bind = forms.committed if flags.pop() else forms.uncommitted
+      arrays = map(bind, forms.cast(values, dtypes[:1] * len(values)))
+      pieces = self._packing.unpack(p, list(arrays))  # They are bound alike.
+      for i, piece in zip(before, pieces, strict=True):
+        leaves[i] = piece
+      return
+    super().put(p, leaves, forms.cast(self._packing.unpack(p, values), dtypes))
+    for i, old in before.items():  # A donated array still tells its form.
+      leaves[i] = forms.from_home(leaves[i], self.form(i, old))

@@ -11,7 +11,7 @@ of a large fragment.
 
 import logging
 import operator
-from collections.abc import Sequence
+from collections.abc import MutableSequence, Sequence
 from typing import Any
 
 import jax
@@ -130,7 +130,7 @@ class VersionApplier:
     command: ApplyFragments,
     version: Version,
     update: codecs.Payload | None,
-    leaves: list[jax.Array],
+    leaves: MutableSequence[jax.Array],
   ) -> Pieces | None:
     """Gives the leaves a version and the unmerged work; returns the origin."""
     exact = self._rebase(p, self._fragments[p], version, update, leaves)
@@ -203,7 +203,7 @@ class VersionApplier:
 
   def assemble_anchors(self) -> list[jax.Array]:
     """Returns the anchors as leaves that no step or commit will change."""
-    leaves = copied(self._params.read())  # Frozen ones keep these values.
+    leaves = copied(list(self._params.read()))  # Frozen ones keep their values.
     for p, fragment in enumerate(self._fragments):
       self._params.pieces.put(p, leaves, fragment.anchors)
     return jax.block_until_ready(leaves)
@@ -218,7 +218,7 @@ class VersionApplier:
   def _move(self, p: int, pieces: Pieces) -> Pieces:
     return self._params.move(pieces, self._params.get_shardings(p))
 
-  def warm_up(self, p: int, leaves: list[jax.Array]) -> None:
+  def warm_up(self, p: int, leaves: MutableSequence[jax.Array]) -> None:
     """Runs the programs that commits of fragment p need, to no effect."""
     pieces = self._params.pieces
     pieces.put(p, leaves, pieces.take(p, leaves))
@@ -231,7 +231,9 @@ class VersionApplier:
       anchors = self._add_step(p, self._fragments[p].anchors, zero)
       jax.block_until_ready(self._make_version(p, anchors))
 
-  def _warm_up_keeping(self, p: int, leaves: list[jax.Array]) -> None:
+  def _warm_up_keeping(
+    self, p: int, leaves: MutableSequence[jax.Array]
+  ) -> None:
     anchors = self._fragments[p].anchors
     spare, version = Fragment(anchors, ()), Version(None, anchors)
     exact = self._rebase(p, spare, version, None, leaves)

@@ -18,7 +18,7 @@ ends only after the jobs that it needs.
 
 import dataclasses
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, MutableSequence, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import NamedTuple, Protocol, cast, overload
 
@@ -217,7 +217,7 @@ class AdditiveApplier(VersionApplier):
     command: ApplyFragments,
     version: Version,
     update: codecs.Payload | None,
-    leaves: list[jax.Array],
+    leaves: MutableSequence[jax.Array],
   ) -> Pieces | None:
     params, change = self._params, version.change
     if not (isinstance(change, _Change) and self._is_valid(p, change, update)):
@@ -260,7 +260,9 @@ class AdditiveApplier(VersionApplier):
     found: Pieces = kernels.origin_finder(where)(version, exact, tuple(rounded))
     return found
 
-  def _warm_up_keeping(self, p: int, leaves: list[jax.Array]) -> None:
+  def _warm_up_keeping(
+    self, p: int, leaves: MutableSequence[jax.Array]
+  ) -> None:
     anchors = self._fragments[p].anchors
     change = self._compute_change(p, Version(None, anchors), None)
     if kernels.choose_reuse(change.dtypes) is Reuse.ORIGIN:

@@ -14,7 +14,7 @@ when the fragment is next corrected, so that no step waits for the check.
 """
 
 import functools
-from collections.abc import Sequence
+from collections.abc import MutableSequence, Sequence
 from typing import NamedTuple
 
 import jax
@@ -192,7 +192,7 @@ class Corrector:
     command: ApplyFragments,
     version: Pieces,
     uncorrected: Pieces,
-    leaves: list[jax.Array],
+    leaves: MutableSequence[jax.Array],
   ) -> Pieces:
     """Puts the corrected parameters into the leaves; returns their origin."""
     share = np.float32(command.share)
