@@ -9,7 +9,7 @@ import pathlib
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from typing import Any
 
@@ -33,10 +33,14 @@ from ddiloco.lm.train_step import State
 from ddiloco.protocol import learner as machine
 from ddiloco.protocol import timing
 from ddiloco.report.workdir import read_config
-from experiments.perf._meter import Finished, Job, Meter, Shape
+from experiments.perf._meter import WARMUP_STEPS, Finished, Job, Meter, Shape
 from experiments.perf.sleeping import SleepingDevice
 from experiments.pretrain import config as pretrain
 
+JOIN_OPTIONS: Mapping[str, Any] = {
+  "learner": 0,
+  "sync": {"warmup_steps": WARMUP_STEPS},
+}
 _BATCHES = 16
 REPEATS, EPOCHS = 64, 1000  # A trainer's timed steps lie in its first epoch.
 _SHARED = (  # members of the built-in program that need no corpus
@@ -144,7 +148,7 @@ def _make_run_config(job: Job) -> Config:
   values["program"] = f"{__name__}:Program"
   values["options"] = {"step_s": job.step_s, "shape": shape}
   values["learners"]["count"] = max(job.learners, 1)
-  values["sync"]["warmup_steps"] = job.warmup_steps
+  values["sync"]["warmup_steps"] = WARMUP_STEPS
   values["live"]["checkpoint_every_steps"] = 0
   values["eval"]["where"] = "cpu"
   return from_dict(values)
@@ -211,11 +215,6 @@ def _live(job: Job, meter: Meter) -> None:
     driver.run(LearnerLife(setup.place(machine), m))
 
 
-def make_join_options(job: Job) -> dict[str, Any]:
-  """Returns the arguments of `ddiloco.join` for a job's first learner."""
-  return {"learner": 0, "sync": {"warmup_steps": job.warmup_steps}}
-
-
 def count_callback_step(
   job: Job, meter: Meter, wait: Callable[[], object], callback: Any
 ) -> None:
@@ -236,7 +235,7 @@ def train_loop(job: Job, meter: Meter) -> None:
   state, island = program.init(), None
   with contextlib.ExitStack() as stack:
     if job.learners:
-      joining = ddiloco.join(job.run, state.params, **make_join_options(job))
+      joining = ddiloco.join(job.run, state.params, **JOIN_OPTIONS)
       island = stack.enter_context(joining)
       state = state._replace(params=island.params)
     for batch, clock in _list_batches(program, job.shape):

@@ -50,7 +50,7 @@ def _get_model(shape: Shape, sleeps: bool) -> _Model:
 def fit(job: Job, meter: Meter) -> None:
   """Trains with Adam, and with the callback."""
   model = _get_model(job.shape, bool(job.step_s))
-  joining = Callback(job.run, **_jax_learners.make_join_options(job))
+  joining = Callback(job.run, **_jax_learners.JOIN_OPTIONS)
   losses: list[Any] = []
 
   class Fill(keras.callbacks.Callback):

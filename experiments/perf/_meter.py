@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 import msgspec
 
+WARMUP_STEPS = 72
 _POLL_S = 0.02
 
 
@@ -32,7 +33,6 @@ class Job(msgspec.Struct, frozen=True):
   step_s: float  # for which a step sleeps; 0: it trains the model
   marks: tuple[int, ...] = ()  # when to read the clocks, in steps
   learners: int = 0  # of the run; 0: the loop trains alone
-  warmup_steps: int = 0
   learner: int = 0
   folder: str = ""  # for the run, the result, and for meeting the peers
 

@@ -78,7 +78,7 @@ def train_loop(job: Job, meter: Meter) -> None:
     batches = torch.tensor(_jax_learners.draw_tokens(job.shape)).long()
     island = None
     if job.learners:
-      options = _jax_learners.make_join_options(job)
+      options = _jax_learners.JOIN_OPTIONS
       island = stack.enter_context(ddiloco.join(job.run, model, **options))
     for batch in itertools.cycle(batches.to(model.decoder.embedding.device)):
       optimizer.zero_grad()
@@ -100,7 +100,7 @@ def train_with_trainer(job: Job, meter: Meter) -> None:
 
   from ddiloco.transformers import Callback
 
-  joining = Callback(job.run, **_jax_learners.make_join_options(job))
+  joining = Callback(job.run, **_jax_learners.JOIN_OPTIONS)
 
   class Fill(transformers.TrainerCallback):
     def on_step_end(self, *_: object, **__: object) -> None:

@@ -2,16 +2,18 @@
 
 It keeps its imports and its compiled steps from one job to the next. It reads a
 `Job` as JSON from each line of its input, and writes the result into the job's
-folder. An error ends it.
+folder. An error or the end of its input ends it.
 """
 
 import contextlib
 import os
 import pathlib
 import pkgutil
+import queue
 import signal
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Mapping
 
@@ -118,11 +120,23 @@ def _run(job: Job) -> None:
     partial.replace(partial.with_name(_RESULT))
 
 
-if __name__ == "__main__":
-  sys.path.insert(0, sys.argv[1])
+def _read_jobs(jobs: queue.Queue[str]) -> None:
+  for line in sys.stdin:
+    jobs.put(line)
+  os.killpg(os.getpid(), signal.SIGKILL)  # The benchmark has been killed.
+
+
+def _main(checkout: str) -> None:
+  sys.path.insert(0, checkout)
+  jobs: queue.Queue[str] = queue.Queue(1)
+  threading.Thread(target=_read_jobs, args=[jobs], daemon=True).start()
   try:
-    for line in sys.stdin:
-      _run(msgspec.json.decode(line, type=Job))
+    while True:
+      _run(msgspec.json.decode(jobs.get(), type=Job))
   except Exception as error:  # noqa: BLE001
     sys.excepthook(type(error), error, error.__traceback__)
     os._exit(1)  # A failed learner's threads could keep the process alive.
+
+
+if __name__ == "__main__":
+  _main(sys.argv[1])

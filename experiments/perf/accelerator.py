@@ -13,17 +13,17 @@ and the store is a directory. Checkpoints and evaluations are turned off.
 
 - *Lost* is the share by which the learner takes fewer steps a second than it
   does alone. Steps are counted from the run's first merge.
-- The warm-up of H is shortened from 560 steps to 72, of which the last 60 are
-  timed. Its H is the mean of what the learner reports. The warm-up does not
-  lower H if that would cost too long a pause.
-- The *later* steps begin 24 steps after that. Their H is counted from the
-  merged rounds. **A loss at a higher H than 24 understates the cost.**
+- H warms up only with two or more learners, and only as far as their pauses
+  allow. The warm-up is shortened from 560 steps to 72, of which the last 60 are
+  timed. Its H is the mean of what the learner reports.
+- The *later* steps begin 24 steps after any warm-up. Their H is counted from
+  the merged rounds. **A loss at a higher H than 24 understates the cost.**
 - Added CPU time is that of all threads of the learner, without the syncer.
 - The other learners are threads of one more process, and their steps sleep.
   They are JAX loops, or built-in learners in a run of the built-in model.
 
 **On a GPU**, the steps train `pretrain:124m` on 32 random sequences of 1,024
-tokens, and 144 later steps are timed. The JAX loop calls the built-in step.
+tokens, and 240 later steps are timed. The JAX loop calls the built-in step.
 PyTorch has the same architecture in bfloat16 autocast, with compiled layers and
 fused AdamW. MFU counts only the model's useful operations, so it counts half of
 causal attention's. The aims are 50% MFU and at most 2% lost.
@@ -82,7 +82,7 @@ from ddiloco.live import accelerators
 from ddiloco.lm import flops
 from experiments.perf import _baseline, _jax_learners
 from experiments.perf._hosts import INTERVAL
-from experiments.perf._meter import Job, Mark, Shape
+from experiments.perf._meter import WARMUP_STEPS, Job, Mark, Shape
 from experiments.perf._pauses import Pause
 from experiments.perf._worker import KINDS, JobError, Worker
 from experiments.perf.targets import Table, Target, command
@@ -145,11 +145,10 @@ _COMPILING_SHARE = 0.55  # of the time limit
 # The processes that have compiled share the GPU until their turn is over.
 _JAX_MEMORY, _JAX_MEMORY_SHARE = "XLA_PYTHON_CLIENT_MEM_FRACTION", "0.25"
 _ON_CPU = {"JAX_PLATFORMS": "cpu"}
-_WARMUP_STEPS = 72
 # Steps: those before the first mark may compile.
 _REHEARSED, _BARE, _BARE_SLEEPING = (48,), (12, 60), (4, 16)
-_JOINED = 12, _WARMUP_STEPS, _WARMUP_STEPS + 24, _WARMUP_STEPS + 24 + 144
-_JOINED_SLEEPING = *_JOINED[:-1], _WARMUP_STEPS + 24 + 48
+_WARMUP = 12, WARMUP_STEPS
+_LATER_STEPS, _LATER_STEPS_SLEEPING = 240, 48
 _HEAD = [
   "learner",
   "model",
@@ -275,24 +274,24 @@ def _time_alone(bench: _Bench, job: Job) -> _Phase:
 def _measure_cell(bench: _Bench, job: Job) -> list[Any]:
   """Returns the figures of `_HEAD`."""
   bare = [_time_alone(bench, job)]
-  marks = _JOINED_SLEEPING if job.step_s else _JOINED
-  joined = replace(job, marks=marks, warmup_steps=_WARMUP_STEPS)
-  found = bench.time_steps(joined, job.step_s or bare[0].step_s)
+  warmup = _WARMUP if job.learners > 1 else ()  # A lone learner has none.
+  begin = max(warmup, default=0) + INTERVAL
+  steps = _LATER_STEPS_SLEEPING if job.step_s else _LATER_STEPS
+  job = replace(job, marks=(*warmup, begin, begin + steps))
+  *early, first, last = bench.time_steps(job, job.step_s or bare[0].step_s)
   if not job.step_s:  # A device's speed drifts as it gets warm.
     with contextlib.suppress(JobError):
       bare.append(_time_alone(bench, job))
   step_s, cpu_s, _ = map(statistics.mean, zip(*bare, strict=True))
-  early, late = _average(*found[:2]), _average(*found[2:])
-  print("DEBUG", [(x.steps, x.round) for x in found], late.interval)
+  figures: list[Any] = [1e3 * step_s, None, None]
+  if early:
+    phase = _average(*early)
+    figures[1:] = 100 * (1 - step_s / phase.step_s), phase.interval
+  phase, rounds = _average(first, last), last.round - first.round
   # This H is counted, so it also shows a syncer that has only begun to lag.
-  steps, rounds = marks[-1] - marks[-2], found[-1].round - found[-2].round
   interval = INTERVAL * steps / rounds if rounds else "no merge"
-  return [
-    1e3 * step_s,
-    *(100 * (1 - step_s / early.step_s), early.interval),
-    *(100 * (1 - step_s / late.step_s), interval),
-    1e3 * (late.cpu_s - cpu_s),
-  ]
+  lost = 100 * (1 - step_s / phase.step_s)
+  return [*figures, lost, interval, 1e3 * (phase.cpu_s - cpu_s)]
 
 
 def _measure_cells(
@@ -315,7 +314,7 @@ def _measure_cells(
 
 def _compile(bench: _Bench, kinds: list[str], shape: Shape) -> list[str]:
   """Runs all kinds briefly, side by side; returns those that have succeeded."""
-  rehearsal = Job("", shape, 0.0, _REHEARSED, 1, _WARMUP_STEPS)
+  rehearsal = Job("", shape, 0.0, _REHEARSED, learners=1)
   ready = []
   for job in [bench.submit(replace(rehearsal, kind=x)) for x in kinds]:
     try:

@@ -5,6 +5,7 @@ import json
 import pathlib
 import platform
 import re
+import signal
 import statistics
 import sys
 import tempfile
@@ -216,6 +217,7 @@ def command(
       _check_output(output)
     # A benchmark may bind this process to one core, so the machine comes first.
     origin = {"code_version": code_version(), "machine": _describe_machine()}
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # to clean up
     measured, begun_s = [], time.monotonic()
     with tempfile.TemporaryDirectory() as folder:
       for item in measure(pathlib.Path(folder)):
