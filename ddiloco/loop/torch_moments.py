@@ -102,14 +102,31 @@ class Averages:
     if first.is_cuda and torch.cuda.is_current_stream_capturing():
       return  # A CUDA graph would outlive these arrays.
     shape, table = tuple(first.shape), _sum_squares(list(gradients.values()))
-    rows = [self._rows.get(path) for path in gradients]
-    if any(rows):
-      old = _gather(
-        [x if x and x.shape == shape else None for x in rows], table
-      )
+    if (old := self._take_out(list(gradients), shape, table)) is not None:
       table.add_(old, alpha=_DECAY**steps)
     for i, path in enumerate(gradients):
       self._rows[path] = _Row(table, i, shape)
+
+  def _take_out(
+    self, paths: Sequence[str], shape: Shape, like: torch.Tensor
+  ) -> torch.Tensor | None:
+    """Returns these weights' rows as a table, with zeros for new weights."""
+    rows = [self._rows.get(path) for path in paths]
+    rows = [x if x and x.shape == shape else None for x in rows]
+    if not any(rows):
+      return None
+    if (first := rows[0]) and len(first.table) == len(rows):
+      own = [x.number for x in rows if x and x.table is first.table]
+      if own == list(range(len(rows))):  # as in most steps
+        return first.table.to(like)
+    # An expert that gets no more gradients must not keep a whole table.
+    tables, taken = {id(x.table) for x in rows if x}, set(paths)
+    for path, x in list(self._rows.items()):
+      if id(x.table) in tables and path not in taken:
+        self._rows[path] = _Row(x.table[x.number][None].clone(), 0, x.shape)
+    zeros = like.new_zeros(like.shape[1])
+    parts = [x.table[x.number].to(like) if x else zeros for x in rows]
+    return torch.stack(parts)
 
 
 def _sum_squares(gradients: Sequence[torch.Tensor]) -> torch.Tensor:
@@ -132,17 +149,6 @@ def _sum_squares(gradients: Sequence[torch.Tensor]) -> torch.Tensor:
   ]
   # The gradients of a step that a GradScaler skips are not finite.
   return torch.cat(sides, 1).float().square_().nan_to_num_(0, 0, 0)
-
-
-def _gather(rows: Sequence[_Row | None], like: torch.Tensor) -> torch.Tensor:
-  """Returns these rows as a table, with zeros for those that are None."""
-  first = rows[0]
-  if first and len(first.table) == len(rows):
-    own = [x.number for x in rows if x and x.table is first.table]
-    if own == list(range(len(rows))):  # as in most steps
-      return first.table.to(like)
-  zeros = like.new_zeros(like.shape[1])
-  return torch.stack([x.table[x.number].to(like) if x else zeros for x in rows])
 
 
 def fits(moment: Moment, shape: Shape) -> bool:

@@ -12,6 +12,7 @@ from tests.live.processes import DEADLINE_S
 torch = pytest.importorskip("torch")
 replicas = importlib.import_module("ddiloco.loop.torch_replicas")
 TorchLeaf = importlib.import_module("ddiloco.loop.torch_leaf").TorchLeaf
+FakeCuda = importlib.import_module("tests.frameworks.fake_cuda").FakeCuda
 dist = torch.distributed
 pytestmark = pytest.mark.torch
 TIMEOUT = datetime.timedelta(seconds=DEADLINE_S)
@@ -51,7 +52,8 @@ def _use_device_groups(monkeypatch):
 
 
 @pytest.mark.parametrize("connects", [True, False])
-def test_only_pieces_use_the_devices(monkeypatch, caplog, connects):
+@pytest.mark.parametrize("watched", [0, 1])
+def test_no_rank_waits_for_its_device(monkeypatch, caplog, connects, watched):
   store, long, own = dist.HashStore(), bytes(range(256)) * 40, threading.local()
   connect = replicas._connect
 
@@ -64,23 +66,27 @@ def test_only_pieces_use_the_devices(monkeypatch, caplog, connects):
 
   def run(rank):
     own.rank, group = rank, DeviceGroup(store, rank)
-    tensors = {x: torch.full((4, 6), float(rank)) for x in "abc"}
-    tensors["d"] = torch.tensor(rank).bfloat16()
+    tensors = {x: torch.full((4, 6), float(rank)).cuda() for x in "abc"}
+    tensors["d"] = torch.tensor(rank).bfloat16().cuda()
     leaves = {k: TorchLeaf(k, x) for k, x in tensors.items()}
     ranks = replicas.Replicas(group, leaves)
     if ranks.leads:
       ranks.keep_alive()
     assert ranks.broadcast(b"" if rank else long) == long
     group.sent.clear()
+    if rank == watched:
+      gpu.begin_step()
     if ranks.leads:
       columns = (None, None), (1, 3)
       ranks.written |= dict.fromkeys([("a", ()), ("b", columns), ("d", ())])
     assert ranks.broadcast(b"" if rank else b"step") == b"step"
+    assert rank != watched or bool(gpu.blocked) != connects
     return group.sent, [float(x.sum()) for x in tensors.values()]
 
   monkeypatch.setattr(replicas, "_connect", try_to_connect)
-  with ThreadPoolExecutor(2) as pool:
-    _, (sent, sums) = pool.map(run, (0, 1))
+  with FakeCuda() as gpu, ThreadPoolExecutor(1) as pool:
+    other = pool.submit(run, 1 - watched)
+    sent, sums = {watched: run(watched), 1 - watched: other.result()}[1]
   assert sums == [0, 16, 24, 0]
   records = [] if connects else [torch.uint8]
   assert sent == [*records, torch.float32, torch.bfloat16]

@@ -237,6 +237,8 @@ def test_weights_that_are_measured_together_keep_their_own_averages(shape):
     together.add(gradients)
     for path, gradient in gradients.items():
       alone.add({path: gradient})
+    tables = {id(x.table): x.table for x in together._rows.values()}
+    assert sum(map(len, tables.values())) == len(together._rows)
   for path in "abcd":
     torch.testing.assert_close(
       *(x.find(path).arrays for x in (together, alone))
