@@ -266,6 +266,9 @@ class SyncerArrays(Protocol):
   def pack(self, fragment: Fragment) -> tuple[bytes, bytes, bytes | None]:
     """Returns the bytes of the parameters, the outer state and the step."""
 
+  def pack_params(self, fragment: Fragment) -> bytes:
+    """Returns the first item of `pack`, without copying the others."""
+
   def pack_step(self, fragment: Fragment) -> bytes | None:
     """Returns the last item of `pack`, without copying the others."""
 

@@ -253,6 +253,10 @@ class NullSyncerArrays:
     p, version, step = fragment
     return encode_version(p, version), b"", step
 
+  def pack_params(self, fragment: tuple[int, int, bytes | None]) -> bytes:
+    """The first item of `pack`."""
+    return self.pack(fragment)[0]
+
   def pack_step(self, fragment: tuple[int, int, bytes | None]) -> bytes | None:
     """The last item of `pack`."""
     return fragment[2]

@@ -256,7 +256,7 @@ class GlobalModel:
   def read_params(self, p: int, ref: FragmentState) -> Job[bytes]:
     """Returns the parameters of any shard's newest version."""
     if (captured := self.arrays.capture().get(p)) is not None:
-      return self.arrays.pack(captured)[0]
+      return self.arrays.pack_params(captured)
     return (yield from records.read_params(p, ref, self.arrays.downlink))
 
   def read_version(

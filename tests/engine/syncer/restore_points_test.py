@@ -250,6 +250,15 @@ def test_a_slow_point_names_its_later_versions_and_is_restored(monkeypatch):
   assert restored.committed == 30 and not restored.damage_found
 
 
+def test_a_point_does_not_copy_the_outer_state(monkeypatch):
+  run = Run(config_of("large", 30)).start_all()
+  run.run_until(lambda: run.committed >= 2)
+  model = run.processes["syncer"].actor.plane.model
+  monkeypatch.delattr(type(model.arrays), "pack")
+  params = run_calls(model.read_params(0, model.refs[0]), MemoryStore())
+  assert wire.matches(params, model.refs[0].params_checksum)
+
+
 # --- On a processor that rounds differently -----------------------------------
 
 
