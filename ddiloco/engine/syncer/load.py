@@ -1,8 +1,8 @@
 """Measures a live syncer's CPU time, to say how many cores it needs.
 
-A measurement covers at least an interval and three seconds. The syncer's start
-and its snapshots inflate single ones. So a shortage is named only when at least
-two in a row have found it, and it has cost as many merges as an interval has.
+A measurement covers at least an interval and three seconds. Snapshots and
+restore points inflate single ones. So a shortage is named only when at least
+two in a row have found it, and more if it is mild: five if H is 20% too high.
 The median of the last findings is named, until two in a row find none.
 """
 
@@ -48,17 +48,20 @@ class LoadMeter:
 
   def __init__(self, place: Place, cpu: Cpu, rules: Rules) -> None:
     self._place, self._cpu, self._rules = place, cpu, rules
+    self._first_round = 0
     self._window: _Window | None = None
     # These two cover the newest measurements in a row that found a shortage.
     self._findings = collections.deque[cores.Shortage](maxlen=_FINDINGS)
-    self._lost_intervals = 0.0
+    self._excess = 0.0
     self._has_warned = False
     self.shortage = ""  # the text of a `cores.Shortage`
 
   def begin_round(self, t: int, newest: Commit) -> None:
     """Takes each of this syncer's rounds, and the newest commit by then."""
-    # Closing rounds have no steps to keep up with.
-    if not newest.step_ns or course.is_ending(newest):
+    self._first_round = self._first_round or t
+    # A fragment's first round takes new pages, which may double its CPU time.
+    is_new = t < self._first_round + self._rules.schedule.interval
+    if is_new or not newest.step_ns or course.is_ending(newest):
       self._window = None
       return
     window = self._window
@@ -127,11 +130,11 @@ class LoadMeter:
       if not self._findings:
         self.shortage = ""
       self._findings.clear()
-      self._lost_intervals = 0.0
+      self._excess = 0.0
       return
     self._findings.append(found)
-    self._lost_intervals += load.throttled_ns / load.usual_ns - 1
-    if len(self._findings) > 1 and self._lost_intervals >= 1:
+    self._excess += load.throttled_ns / load.usual_ns - 1
+    if len(self._findings) > 1 and self._excess >= 1:
       self.shortage = statistics.median_low(self._findings).text
       if not self._has_warned:
         self._has_warned = True

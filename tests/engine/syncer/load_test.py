@@ -126,6 +126,20 @@ def test_one_slow_round_asks_for_no_cores(monkeypatch, caplog):
   assert not advance(world, 24) and not list_lines(caplog)
 
 
+def test_the_first_interval_does_not_count(monkeypatch):
+  machine, world = Machine(monkeypatch, 3.0), cells.start(CELL)
+  advance(world, 3)
+  machine.round_s = 1.2
+  judged, judge = [], cores.judge
+  monkeypatch.setattr(
+    cores,
+    "judge",
+    lambda x, *args, **more: judged.append(x) or judge(x, *args, **more),
+  )
+  assert "about 4 cores" in advance(world)
+  assert {x.cpu_ns for x in judged} == {12 * SECOND_NS // 10}
+
+
 def test_the_report_of_a_finished_run_names_the_cores(monkeypatch, tmp_path):
   Machine(monkeypatch, 1.2)
   config = make_config(
