@@ -1,4 +1,4 @@
-"""A loop on one CPU works on chunks, and gets the same bits as without them."""
+"""A loop on one device works on chunks, with the same bits as without them."""
 
 import jax
 import jax.numpy as jnp
@@ -72,8 +72,8 @@ def test_a_full_version_is_checked_and_applied(make_run, framework):
     # PyTorch's leaves get the difference added, which is rounded.
     error = 4 * np.finfo("f4").eps * (framework == "torch")
     np.testing.assert_allclose(run.compute.leaves[name], values, 0, error)
+  learner.hold([])  # The next version is checked again.
   learner.place(3, 0, FragmentState(3, 1, 0, wire.checksum(b""), 0, ""), data)
-  learner.hold([])  # The next use is checked again.
   assert learner.held(0) is None
 
 

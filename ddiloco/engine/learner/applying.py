@@ -6,12 +6,14 @@ earlier one. It then waits in its `Fragment` until a step boundary.
 An error in the version that a learner holds would last for ever, because later
 steps are added to it. So versions are compared with the syncer's checksums. A
 check copies the fragment to one host, which is too much work for every version
-of a large fragment.
+of a large fragment. It begins in a thread as soon as the version is there, and
+its result is needed only an interval later, when a step is to be added.
 """
 
 import logging
 import operator
 from collections.abc import MutableSequence, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 import jax
@@ -22,7 +24,7 @@ from ddiloco.algo.coders import Array
 from ddiloco.algo.downlink import step_adder
 from ddiloco.algo.fragments import Layout
 from ddiloco.config import Config, derived
-from ddiloco.engine.arrays import blocks, slicing
+from ddiloco.engine.arrays import blocks, jax_settings, slicing
 from ddiloco.engine.arrays.placing import Parts, put
 from ddiloco.engine.arrays.state_bytes import copied
 from ddiloco.engine.interfaces import Held
@@ -99,6 +101,10 @@ class VersionApplier:
     self._packing = params.packing
     self._corrector = corrector
     self._checks = CheckSchedule(layout)
+    self._checker = ThreadPoolExecutor(1, "checksums")
+    self._check = jax_settings.Threads().wrap(self._is_intact)
+    # Each fragment has at most one check whose result is yet to be read.
+    self._verdicts: dict[int, Future[bool]] = {}
     self.downlink = make_downlink(config, layout)
 
   # --- At a step boundary ---------------------------------------------------
@@ -245,7 +251,7 @@ class VersionApplier:
   def place(self, t: int, p: int, ref: FragmentState, data: bytes) -> None:
     """Takes round t's version of a fragment as verified f32 bytes."""
     tensors = codecs.unpack(codecs.f32_specs(self._layout.shapes(p)), data)
-    self._hold(p, ref, self.receive(t, p, tensors))
+    self._hold(p, ref, self.receive(t, p, tensors), is_full=True)
 
   def receive(
     self,
@@ -271,7 +277,7 @@ class VersionApplier:
     anchors = held.tensors
     for step in steps:
       anchors = self._add_step(p, anchors, self._unpack_step(p, step))
-    self._hold(p, ref, anchors)
+    self._hold(p, ref, anchors, is_full=False)
     self._fragments[p].downloads[t] = self._make_version(p, anchors)
 
   def add_shares(self, t: int, p: int, steps: Sequence[Pieces]) -> None:
@@ -333,35 +339,50 @@ class VersionApplier:
 
     A snapshot has an older one of each fragment that was being downloaded.
     """
+    self._checks = CheckSchedule(self._layout)
     for p, ref in enumerate(refs if self.downlink else ()):
       anchors = self._fragments[p].anchors
-      if not of_snapshot or self._matches(p, _fetch(anchors), ref):
-        self._hold(p, ref, anchors)
-    self._checks = CheckSchedule(self._layout)
+      if not of_snapshot or self._is_intact(p, Held(ref, anchors)):
+        self._hold(p, ref, anchors, is_full=True)
 
-  def _hold(self, p: int, ref: FragmentState, anchors: Pieces) -> None:
+  def _hold(
+    self, p: int, ref: FragmentState, anchors: Pieces, *, is_full: bool
+  ) -> None:
+    """Holds a version. One that is not full has any damage of the last one."""
     held = self._fragments[p].held
-    is_newer = held is None or ref.version >= held.ref.version
-    if self.downlink is not None and is_newer:
-      self._fragments[p].held = Held(ref, anchors)
+    if self.downlink is None or (held and ref.version < held.ref.version):
+      return
+    if is_full and (obsolete := self._verdicts.pop(p, None)):
+      obsolete.cancel()
+    held = Held(ref, anchors)
+    is_free = p not in self._verdicts and not self._is_cheap_to_check(p)
+    if is_free and self._checks.count_use(p):
+      self._verdicts[p] = self._checker.submit(self._check, p, held)
+    self._fragments[p].held = held
 
   def check_held(self, p: int) -> Held | None:
-    """Returns the held version, unless a check is due and finds it damaged."""
+    """Returns the held version, unless a check has found it damaged."""
     if (held := self._fragments[p].held) is None:
       return None
     if self._is_cheap_to_check(p):
-      values = held.tensors
-    elif not self._checks.count_use(p):
-      return held
-    elif self._params.is_in_place:  # They are on the host, and need no copy.
-      values = held.tensors
+      is_intact = self._matches(p, held.tensors, held.ref)
     else:
-      values = _fetch(held.tensors)
-    if self._matches(p, values, held.ref):
+      verdict = self._verdicts.pop(p, None)
+      is_intact = verdict is None or verdict.result()
+    if is_intact:
       return held
     warn_of_damage(p)
     self._fragments[p].held = None
     return None
+
+  def close(self) -> None:
+    """Drops the checks that have not begun."""
+    self._checker.shutdown(wait=False, cancel_futures=True)
+
+  def _is_intact(self, p: int, held: Held) -> bool:
+    is_on_host = self._params.is_in_place  # Such arrays need no copy.
+    values = held.tensors if is_on_host else _fetch(held.tensors)
+    return self._matches(p, values, held.ref)
 
   def _matches(
     self, p: int, arrays: Sequence[Array], ref: FragmentState

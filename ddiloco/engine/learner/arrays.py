@@ -149,6 +149,7 @@ class LearnerArrays:
   def close(self) -> None:
     """Frees all arrays at once. No other method may be called afterwards."""
     self._worker.close()
+    self._versions.close()
     vars(self).clear()
 
   # --- Steps ----------------------------------------------------------------

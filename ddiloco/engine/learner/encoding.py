@@ -3,14 +3,7 @@
 Everything is dispatched and not waited for. An update is kept until its round
 is decided, because its residual counts only if the syncer has merged it. A
 merged one is kept until its versions are applied, which take it out of the
-parameters.
-
-An update's payload moves between the devices and the host. If the replicas of a
-parameter differ, so do those of its payload, although JAX takes them for equal.
-Only the first is uploaded. But each device must take its own out of its
-parameters, or it would keep the difference for ever, and its host might send
-that again in every round. So a payload that waits on the host keeps what each
-device had.
+parameters. Meanwhile its payload may wait on the host; see `payloads`.
 
 When an update fails, the tensors that caused it are found and named. This runs
 only after a failure, so a healthy learner does not pay for it.
@@ -24,17 +17,17 @@ import numpy as np
 from jax.sharding import Sharding
 
 from ddiloco.algo import codecs, compiling, partition
-from ddiloco.algo.codecs import Payload
-from ddiloco.algo.coders import Array, Part
+from ddiloco.algo.coders import Array
 from ddiloco.algo.finite import format_paths
 from ddiloco.algo.fragments import Layout
 from ddiloco.config import Config, derived
 from ddiloco.engine.arrays import size_bytes, streams
-from ddiloco.engine.arrays.placing import put, readable
+from ddiloco.engine.arrays.placing import readable
 from ddiloco.engine.arrays.state_bytes import Captured, Encoded
 from ddiloco.engine.interfaces import Suspects
 from ddiloco.engine.learner import kernels
 from ddiloco.engine.learner.kernels import Pieces, Shardings
+from ddiloco.engine.learner.payloads import PayloadMover, place_part
 from ddiloco.engine.learner.trainer import (
   Fragment,
   Trainer,
@@ -93,59 +86,6 @@ def _name(layout: Layout, tensors: Sequence[int]) -> str:
   return format_paths([layout.tensors[i].path for i in sorted(set(tensors))])
 
 
-class _HostArray:
-  """This process's shards of an array. Equal replicas share their memory."""
-
-  def __init__(self, array: jax.Array) -> None:
-    self.sharding, self._first = array.sharding, np.asarray(array)
-    self._shards: dict[jax.Device, np.ndarray] = {}
-    for shard in array.addressable_shards:
-      first, own = self._first[*shard.index, ...], np.asarray(shard.data)
-      self._shards[shard.device] = first if np.array_equal(first, own) else own
-
-  def __array__(self, dtype: None = None, copy: None = None) -> np.ndarray:
-    return self._first
-
-  def restore(self) -> jax.Array:
-    """Returns the array, with every shard on the device that it came from."""
-    shards = jax.device_put(list(self._shards.values()), list(self._shards))
-    return jax.make_array_from_single_device_arrays(
-      self._first.shape, self.sharding, shards
-    )
-
-
-def move_to_host(payload: Payload) -> Payload:
-  """Returns a payload that needs no device memory; waits until it is ready."""
-  leaves = jax.tree.leaves(payload)
-  if not any(isinstance(x, jax.Array) for x in leaves):
-    return payload
-  for x in leaves:
-    if isinstance(x, jax.Array):
-      for shard in x.addressable_shards:  # JAX would copy only one replica.
-        shard.data.copy_to_host_async()
-  moved: Payload = jax.tree.map(_move_to_host, payload)
-  return moved
-
-
-def _move_to_host(x: object) -> object:
-  if isinstance(x, jax.Array) and len(x.sharding.addressable_devices) > 1:
-    return _HostArray(x)
-  return np.asarray(x)
-
-
-def place_part(part: Part, shardings: list[Sharding] | None) -> Part:
-  """Returns a part of a payload with these shardings; None: any will do."""
-  leaves, structure = jax.tree.flatten(part)
-  for i, x in enumerate(leaves):
-    own = getattr(x, "sharding", None)
-    if shardings is not None and own != shardings[i]:
-      (leaves[i],) = put([np.asarray(x)], [shardings[i]])
-    elif isinstance(x, _HostArray):
-      leaves[i] = x.restore()
-  placed: Part = jax.tree.unflatten(structure, leaves)
-  return placed
-
-
 class UpdateEncoder:
   """Encodes updates, and holds those whose rounds are open."""
 
@@ -166,6 +106,7 @@ class UpdateEncoder:
     self._pending: dict[tuple[int, int], Encoded] = {}  # by round and attempt
     # By round, each with the residuals from before it was merged.
     self._merged: dict[int, Encoded] = {}
+    self._mover = PayloadMover()
     self._errors: dict[int, list[jax.Array]] = {}  # of a round's newest update
     # The shardings that the compiler has chosen for the arrays of a payload.
     self._payload_shardings: dict[Hashable, list[Sharding]] = {}
@@ -191,13 +132,9 @@ class UpdateEncoder:
 
     So none is moved if the versions arrive within tau steps.
     """
-    if self._packing.has_chunks:  # They are in the host's memory already.
-      return
     held = [*self._merged.values(), *self._pending.values()]
     kept = max(self._config.sync.overlap_steps, 1) - 1
-    for encoded in held[: max(len(held) - kept, 0)]:
-      for p, payload in encoded.payloads.items():
-        encoded.payloads[p] = move_to_host(payload)
+    self._mover.make_room([x.payloads for x in held], kept)
 
   def _encode_anew(self, command: Encode) -> Encoded:
     t, leaves = command.round, self._params.read()

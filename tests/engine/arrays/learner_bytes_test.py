@@ -1,5 +1,7 @@
 """A learner's arrays as bytes, and back."""
 
+import threading
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -8,7 +10,7 @@ import pytest
 from ddiloco.algo import codecs
 from ddiloco.engine.arrays import streams
 from ddiloco.engine.arrays.state_bytes import LearnerBytes
-from ddiloco.engine.learner import applying
+from ddiloco.engine.learner import applying, payloads
 from ddiloco.engine.learner.arrays import LearnerArrays
 from ddiloco.engine.loading import Model, lay_out, make_codec
 from ddiloco.protocol import wire
@@ -147,7 +149,12 @@ def test_a_replaced_update_is_forgotten(learner):
   assert set(arrays.capture().encoded) == {(1, 0), (2, 1), (2, 2), (3, 2)}
 
 
-def test_payloads_leave_the_devices():
+def test_payloads_leave_the_devices(monkeypatch):
+  monkeypatch.setattr(payloads, "_SLACK_BYTES", 0)
+  monkeypatch.setattr(
+    payloads, "_is_on_device", lambda x: isinstance(x, jax.Array)
+  )
+
   def is_on_devices(encoded):
     leaves = jax.tree.leaves(encoded.payloads)
     return any(isinstance(x, jax.Array) for x in leaves)
@@ -189,13 +196,28 @@ def test_a_large_held_fragment_is_checked_first_and_then_seldom(monkeypatch):
   *_, arrays = make_learner(down="int8")
   stored = [codecs.to_bytes(anchors) for anchors in arrays.anchors]
   stored[2] = b"another version"
-  arrays.hold(
-    [FragmentState(1, 1, len(x), wire.checksum(x), 0, "") for x in stored]
+  refs = [FragmentState(1, 1, len(x), wire.checksum(x), 0, "") for x in stored]
+  fetch, threads = applying._fetch, []
+  monkeypatch.setattr(
+    applying,
+    "_fetch",
+    lambda x: threads.append(threading.current_thread().name) or fetch(x),
   )
+  arrays.hold(refs)
   assert arrays.held(2) is None
-  assert all(arrays.held(0) for _ in range(2))
+  nothing = bytes(arrays.downlink.payload_bytes(0))
+
+  def download():
+    if held := arrays.held(0):
+      arrays.add(1, 0, refs[0], held, [nothing])
+    return bool(held)
+
+  assert download() and arrays.held(0)
   held = arrays._fragments[0].held
   arrays._fragments[0].held = held._replace(
     tensors=[x + 1 for x in held.tensors]
   )
-  assert [bool(arrays.held(0)) for _ in range(8)] == [True] * 7 + [False]
+  assert [download() for _ in range(9)] == [True] * 8 + [False]
+  arrays.place(1, 0, refs[0], stored[0])
+  assert download()
+  assert threads == ["checksums_0"] * 5, "no download waits for a fetch"

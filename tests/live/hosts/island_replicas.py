@@ -7,6 +7,7 @@ number of processes and this one's number. It prints `measure` for all cases.
 import itertools
 import json
 import sys
+from unittest import mock
 
 import jax
 import jax.numpy as jnp
@@ -17,6 +18,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from ddiloco.algo import codecs
 from ddiloco.engine import loading
 from ddiloco.engine.arrays import placing
+from ddiloco.engine.learner import payloads
 from ddiloco.engine.learner.arrays import LearnerArrays
 from ddiloco.loop.leaves import Tree
 from ddiloco.loop.program import OwnCompute
@@ -148,6 +150,7 @@ class Learner:
     return float(max(distances))
 
 
+@mock.patch.object(payloads, "_SLACK_BYTES", 0)
 def measure(kind, codec, device):
   """Returns the merged model's errors, and the distance after each merge."""
   learner, distances = Learner(kind, codec), []
