@@ -87,6 +87,9 @@ class BoundCheck(Observer):
 
   def before_step(self, step: LoopStep) -> None:
     """See `Observer`."""
+    # After the step, NumPy would compete with the learner's threads.
+    while self._looks and self._looks[0].step + DELAY_STEPS <= self._steps:
+      self._judge(self._looks.popleft())
     leaves, step.bounds, step.findings = step.leaves, self.bounds, self.findings
     if not self._steps:
       singles = [x for x in self._queue if np.size(leaves[x]) == 1]
@@ -124,8 +127,6 @@ class BoundCheck(Observer):
         self._sampled += 1
         self._queue[path] = next(self._turns)
       self._merged[path] = sample(leaves[path])
-    while self._looks and self._looks[0].step + DELAY_STEPS <= self._steps:
-      self._judge(self._looks.popleft())
 
   def _list_suspects(self) -> dict[str, None]:
     return dict.fromkeys([*(path for path, _ in self._suspects), *self._masked])

@@ -4,8 +4,8 @@ import contextlib
 import math
 import pathlib
 import re
-import threading
 from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -44,17 +44,23 @@ class HeapTrimmer(Observer):
   def __init__(self, model_bytes: int) -> None:
     self._is_needed = model_bytes >= _TRIMMED_FROM_BYTES
     self._round = 0
-    self._thread: threading.Thread | None = None
+    # Starting a thread for each trim would wait until that thread runs.
+    self._worker = ThreadPoolExecutor(1, "trimmer")
+    self._trim: Future[None] | None = None
 
   def after_step(self, step: LoopStep) -> None:
     """See `Observer`."""
     t, interval = step.round, step.interval
     if not self._is_needed or _TRIMS_AN_INTERVAL * (t - self._round) < interval:
       return
-    if self._thread is None or not self._thread.is_alive():
+    if self._trim is None or self._trim.done():
       self._round = t
-      self._thread = threading.Thread(target=memory.release, daemon=True)
-      self._thread.start()
+      with contextlib.suppress(RuntimeError):  # Python is shutting down.
+        self._trim = self._worker.submit(memory.release)
+
+  def close(self, *, has_failed: bool) -> None:
+    """See `Observer`."""
+    self._worker.shutdown(wait=False)
 
 
 def drain(fragments: list[bytes]) -> Iterator[bytes]:

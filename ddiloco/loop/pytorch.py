@@ -94,16 +94,27 @@ class TorchModel:
     self._listed: dict[str, TorchLeaf] = {}
     self._devices: set[torch.device] = set()  # that the loop runs ahead of
     self._sampler: Sampler | None = None
+    self._is_watching = False
+    self._is_steady = False  # whether a step has left all tensors in place
 
   def list_leaves(self, params: object) -> Mapping[str, TorchLeaf]:
     """See `Model`. A loop may have replaced a parameter since the last step."""
-    if self._listing is None or not self._listing.matches(params):
+    is_same = self._listing is not None and self._listing.matches(params)
+    self._set_steady(is_same and self._is_watching)
+    if not is_same:
       self._listed, self._sampler = self._find_leaves(params), None
       self._listing = Listing(params)
       tensors = [leaf.tensor for leaf in self._listed.values()]
       asynchronous = filter(torch_devices.is_asynchronous, tensors)
       self._devices = {x.device for x in asynchronous}
     return self._listed
+
+  def _set_steady(self, is_steady: bool) -> None:
+    """Makes or drops the views that keep the tensors' present memory."""
+    if is_steady != self._is_steady:
+      self._is_steady, self._sampler = is_steady, None
+      for leaf in self._listed.values():
+        leaf.keep_view(is_steady)
 
   def _find_leaves(self, params: object) -> dict[str, TorchLeaf]:
     leaves, written = {}, self.group.written if self.group else None
@@ -181,6 +192,7 @@ class TorchModel:
   def watch(self, *, is_new: bool) -> None:
     """See `Model`."""
     self._copies.watch()
+    self._is_watching = True
     if not is_new and (self.group is None or self.group.leads):
       tensors = {path: leaf.tensor for path, leaf in self._leaves.items()}
       self._restore_check = RestoreCheck(tensors)
@@ -199,6 +211,8 @@ class TorchModel:
   def stop_watching(self) -> None:
     """See `Model`."""
     self._copies.stop_watching()
+    self._is_watching = False
+    self._set_steady(False)
     if self._restore_check is not None:
       self._restore_check.remove_hooks()
     self._restore_check = None
@@ -209,7 +223,8 @@ class TorchModel:
     """See `Model`. A device runs one kernel for many tensors."""
     sampler = self._sampler if is_listed else None
     if sampler is None:
-      sampler = Sampler([x.tensor for x in cast(Sequence[TorchLeaf], leaves)])
+      tensors = [x.tensor for x in cast(Sequence[TorchLeaf], leaves)]
+      sampler = Sampler(tensors, is_steady=self._is_steady)
     if is_listed:
       self._sampler = sampler
     return sampler.sample()

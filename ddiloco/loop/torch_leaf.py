@@ -35,6 +35,7 @@ class TorchLeaf(InPlaceLeaf):
     self._copies, self._transfers = copies, transfers or TorchTransfers()
     # Whether the learner has changed a value. A device may have yet to say so.
     self._is_moved: bool | torch.Tensor = False
+    self._bits: np.ndarray | None = None  # see `keep_view`
 
   @property
   def is_moved(self) -> bool:
@@ -90,8 +91,17 @@ class TorchLeaf(InPlaceLeaf):
       own = self.tensor.detach().cpu()
     return bool(torch.equal(own, view(values).to(own.dtype)))
 
+  def keep_view(self, keeps: bool) -> None:
+    """Lets `sample` hold the GIL on a CPU, until the tensor may have moved."""
+    is_kept = keeps and is_on_host(self.tensor)
+    self._bits = view_bits(self.tensor.data) if is_kept else None
+
   def sample(self, index: Index) -> Fetched:
     """See `InPlaceLeaf`."""
+    if self._bits is not None:
+      data = self._bits[*index, ...].data.tobytes()
+      values = np.frombuffer(data, self.dtype)
+      return values.astype(np.float32) if values.itemsize > 4 else values
     return torch_devices.fetch(
       self.select(index), lambda x: x.float().numpy().ravel()
     )
@@ -192,6 +202,18 @@ class TorchLeaf(InPlaceLeaf):
     if self._written is not None:
       bounds = tuple((part.start, part.stop) for part in index)
       self._written[self._path, bounds] = None
+
+
+def is_on_host(tensor: torch.Tensor) -> bool:
+  """Whether NumPy can view the tensor's memory."""
+  return type(tensor) in PLAIN_TYPES and bool(tensor.is_cpu)
+
+
+def view_bits(tensor: torch.Tensor) -> np.ndarray:
+  """Returns a view of a host tensor; with integers for bfloat16."""
+  is_foreign = tensor.dtype == torch.bfloat16
+  # `numpy` would forbid resizing the tensor's storage, as offloading does.
+  return np.from_dlpack(tensor.view(torch.int16) if is_foreign else tensor)
 
 
 def _is_finer(tensor: torch.Tensor, weight: torch.Tensor) -> bool:

@@ -6,6 +6,7 @@ classes prepare their work once, and then leave the loops over tensors to C.
 
 import collections
 import itertools
+import math
 import operator
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
@@ -15,7 +16,7 @@ import numpy as np
 import torch
 
 from ddiloco.loop import advice
-from ddiloco.loop.torch_leaf import PLAIN_TYPES
+from ddiloco.loop.torch_leaf import PLAIN_TYPES, is_on_host, view_bits
 from ddiloco.loop.torch_transfers import DTYPES
 
 _KEPT_BYTES_MAX = 1 << 18  # of a tensor whose view outlives a step
@@ -76,12 +77,17 @@ class Listing:
 class Sampler:
   """Copies a line across each tensor, as long as none of them has moved."""
 
-  def __init__(self, tensors: Sequence[torch.Tensor]) -> None:
+  def __init__(
+    self, tensors: Sequence[torch.Tensor], *, is_steady: bool = False
+  ) -> None:
+    """Takes tensors, and whether the loop's steps leave them in place."""
     groups: dict[object, list[int]] = collections.defaultdict(list)
     for i, x in enumerate(tensors):
       groups[x.device, x.dtype, type(x) in PLAIN_TYPES].append(i)
     self._order = list(_join(groups.values()))
-    self._groups = [_Lines([tensors[i] for i in x]) for x in groups.values()]
+    self._groups = [
+      _Lines([tensors[i] for i in x], is_steady) for x in groups.values()
+    ]
 
   def sample(self) -> Callable[[], bytes]:
     """Returns what reads the samples, as the bytes of float64 values."""
@@ -101,20 +107,23 @@ class _Lines:
   """The lines of tensors that have one type and one device.
 
   Making the views takes most of the time. But a view would keep a tensor on a
-  device that the script has cleared, so only those of small tensors are kept.
-  On a CPU, NumPy joins them several times as fast as PyTorch.
+  device that the script has cleared, or one that a step has replaced. So those
+  of large tensors are kept only on the host, and only for a steady loop.
+
+  Each call of PyTorch releases the GIL, and the learner's threads may then hold
+  it for milliseconds. So on the host, a `memoryview` copies each line.
   """
 
-  def __init__(self, tensors: Sequence[torch.Tensor]) -> None:
+  def __init__(self, tensors: Sequence[torch.Tensor], is_steady: bool) -> None:
     is_plain = type(tensors[0]) in PLAIN_TYPES
-    self._dtype = tensors[0].dtype
-    self._is_on_host = is_plain and tensors[0].is_cpu
+    self._dtype, self._is_on_host = tensors[0].dtype, is_on_host(tensors[0])
+    bytes_max = math.inf if is_steady and self._is_on_host else _KEPT_BYTES_MAX
     self._views = list(map(self._view, tensors))
     self.sizes = list(map(len, self._views))
     self._unkept = {
       i: x
       for i, x in enumerate(tensors)
-      if not is_plain or x.untyped_storage().nbytes() > _KEPT_BYTES_MAX
+      if not is_plain or x.untyped_storage().nbytes() > bytes_max
     }
     for i in self._unkept:
       self._views[i] = None
@@ -122,19 +131,15 @@ class _Lines:
   def _view(self, tensor: torch.Tensor) -> Any:
     plan = advice.plan_line(tensor.shape, tensor.stride())
     line = tensor.data.as_strided(*plan)
-    if not self._is_on_host:
-      return line
-    # `numpy` would forbid resizing the tensor's storage, as offloading does.
-    if self._dtype == torch.bfloat16:
-      return np.from_dlpack(line.view(torch.int16))
-    return np.from_dlpack(line)
+    return view_bits(line).data if self._is_on_host else line
 
   def copy(self) -> np.ndarray | torch.Tensor:
     views = self._views.copy()
     for i, tensor in self._unkept.items():
       views[i] = self._view(tensor)
     if self._is_on_host:
-      return np.concatenate(views).view(DTYPES[self._dtype])
+      data = b"".join(map(memoryview.tobytes, views))
+      return np.frombuffer(data, DTYPES[self._dtype])
     return torch.cat(views)
 
 

@@ -1,6 +1,7 @@
 """What `join` and `load_params` do with a PyTorch module, or refuse."""
 
 import time
+import weakref
 
 import numpy as np
 import pytest
@@ -179,6 +180,39 @@ def test_what_is_not_supported_is_refused_by_name(tmp_path, group, monkeypatch):
   with pytest.raises(ConfigError, match="several processes.*collective=True"):
     ddiloco.join(tmp_path / "run", linear(8, 8))
   assert not (tmp_path / "run").exists()
+
+
+@pytest.mark.parametrize("dtype", ["bfloat16", "float16", "float32", "float64"])
+def test_a_steady_loop_is_sampled_without_pytorch(dtype):
+  """Each of its operators would release the GIL."""
+  from ddiloco.loop import advice, pytorch
+
+  shapes = (), (0, 3), (5,), (600, 500)
+  tensors = [torch.randn(x, dtype=getattr(torch, dtype)) for x in shapes]
+  tensors.append(tensors[3].clone().T)
+  model = pytorch.TorchModel(tensors)
+  leaves = list(model.list_leaves(tensors).values())
+
+  def sample():
+    lines = model.sample(leaves, is_listed=True)()
+    return lines, [advice.sample(x).astype("f8").tolist() for x in leaves]
+
+  expected = sample()
+  model.watch(is_new=True)
+  model.list_leaves(tensors)
+  assert sample() == expected
+  with torch.profiler.profile() as profile:
+    model.list_leaves(tensors)
+    sample()
+  assert not [x.name for x in profile.events() if x.name.startswith("aten")]
+  # No view outlives a tensor's memory by more than a step, or the island.
+  for drop in lambda: model.list_leaves(tensors), model.stop_watching:
+    model.list_leaves(tensors)
+    sample()
+    storage = weakref.ref(tensors[3].untyped_storage())
+    tensors[3].data = tensors[3].data + 1
+    drop()
+    assert storage() is None and sample() != expected
 
 
 def test_a_sample_is_small_and_does_not_depend_on_the_layout():

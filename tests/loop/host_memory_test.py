@@ -82,8 +82,9 @@ def test_only_a_large_model_has_its_heap_trimmed(
   )
   for t in range(25):
     trimmer.after_step(LoopStep({}, round=t, interval=24))
-    if trimmer._thread:
-      trimmer._thread.join()
+    if trimmer._trim:
+      trimmer._trim.result()
+  trimmer.close(has_failed=False)
   assert len(threads) == count and threading.get_ident() not in threads
 
 
