@@ -6,6 +6,7 @@ folder. An error or the end of its input ends it.
 """
 
 import contextlib
+import gc
 import os
 import pathlib
 import pkgutil
@@ -133,6 +134,7 @@ def _main(checkout: str) -> None:
   try:
     while True:
       _run(msgspec.json.decode(jobs.get(), type=Job))
+      gc.collect()  # The next job needs the memory of this one's arrays.
   except Exception as error:  # noqa: BLE001
     sys.excepthook(type(error), error, error.__traceback__)
     os._exit(1)  # A failed learner's threads could keep the process alive.

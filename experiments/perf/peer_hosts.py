@@ -27,7 +27,7 @@ because it has no build for 3.14.
   reads is taken from what its peer writes.
 
 `--pauses_only` turns the warm-up off, does not wait for the end, and gives only
-the pauses. It takes about five minutes instead of twenty.
+the pauses. It takes less than a third of the steps.
 
 The published figures are from one run on an otherwise idle machine. torchft's
 pause includes waiting for its peer, and changes by up to 60% between runs.
