@@ -25,15 +25,15 @@ ARMS = ALONE, PARALLEL, JOINED, OWN_DATA, ROUNDED
 _ROUNDING = 1 + 2**-22  # changes the last bits of a float32 learning rate
 Result = dict[str, Any]
 # A script's group, the held-out loss of each arm, and what describes it.
-_Outcome = tuple[str, dict[str, float], Result]
+Outcome = tuple[str, dict[str, float], Result]
 
 
 def measure(folder: pathlib.Path) -> Iterator[Result]:
   """Yields the result of each arm. The folder's name is the seed."""
   if choose_group(int(folder.name)):
-    yield from _measure_once(folder / "drawn", _train_drawn)
+    yield from measure_once(folder / "drawn", _train_drawn)
   if int(folder.name) == SEEDS[-1]:
-    yield from _measure_once(folder / "lora", _train_lora)
+    yield from measure_once(folder / "lora", _train_lora)
 
 
 def choose_group(seed: int) -> str:
@@ -51,9 +51,10 @@ def choose_group(seed: int) -> str:
   return ONE if count == 1 else FEW if count < 4 else MANY
 
 
-def _measure_once(
-  folder: pathlib.Path, train: Callable[[pathlib.Path], _Outcome]
+def measure_once(
+  folder: pathlib.Path, train: Callable[[pathlib.Path], Outcome]
 ) -> list[Result]:
+  """Returns the results that the folder has, or else trains for them."""
   path, draft = folder / "results.json", folder / "draft.json"
   if not path.exists():
     shutil.rmtree(folder, ignore_errors=True)
@@ -66,7 +67,7 @@ def _measure_once(
   return list(json.loads(path.read_text()))
 
 
-def _list_results(outcome: _Outcome, cpu_s: float) -> Iterator[Result]:
+def _list_results(outcome: Outcome, cpu_s: float) -> Iterator[Result]:
   """Yields each arm's result. The joined one has what all of them share."""
   group, losses, script = outcome
   for arm, loss in losses.items():
@@ -78,7 +79,7 @@ def _list_results(outcome: _Outcome, cpu_s: float) -> Iterator[Result]:
     yield head | {"code_version": code_version()} | figures | shared
 
 
-def _train_drawn(folder: pathlib.Path) -> _Outcome:
+def _train_drawn(folder: pathlib.Path) -> Outcome:
   from experiments.studies._own_script import drawn, scripts  # They import JAX.
 
   seed = int(folder.parent.name)
@@ -98,7 +99,7 @@ def _train_drawn(folder: pathlib.Path) -> _Outcome:
   return choose_group(seed), losses, dataclasses.asdict(script)
 
 
-def _train_lora(folder: pathlib.Path) -> _Outcome:
+def _train_lora(folder: pathlib.Path) -> Outcome:
   from experiments.studies._own_script import lora
 
   joined, steps = lora.join(folder)
