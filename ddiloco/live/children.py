@@ -202,6 +202,7 @@ class OwnSyncer:
     workdir: pathlib.Path,
     arguments: list[str],
     environment: dict[str, str] | None = None,
+    niceness: int = 0,
   ):
     """Starts it; `arguments` are the flags that bring it to the run."""
     name = f"standby {os.getpid()}"
@@ -210,6 +211,7 @@ class OwnSyncer:
       name,
       ["-m", _shipped.command_module("syncer"), "--standby", *arguments],
       workdir / "logs" / f"{name.replace(' ', '-')}.log",
+      niceness=niceness,
       environment=_shipped.user_path() | (environment or {}),
     )
     self._stop = threading.Event()

@@ -50,6 +50,7 @@ from ddiloco.loop import (
   initial,
   last_weights,
   place,
+  priority,
   running,
   ties,
 )
@@ -330,7 +331,9 @@ class LeaderRole(Role):
     self._setup, self._syncer_flags = setup, syncer
     self.config, self._cache = setup.config, setup.workdir / "cache"
     self._runner = LoopRunner(
-      setup, hosts.raise_failure if hosts else lambda: None
+      setup,
+      hosts.raise_failure if hosts else lambda: None,
+      priority.choose_niceness(self.leaves),
     )
     self._found, self._first_exchange = found, setup.exchange
     self._recorded: list[Group] = []

@@ -89,9 +89,14 @@ class LoopRunner:
   `over` says why it has ended; it is empty until then.
   """
 
-  def __init__(self, setup: Setup, check: Callable[[], None]) -> None:
-    """Takes a function that raises if waiting has become pointless."""
-    self._setup, self._check = setup, check
+  def __init__(
+    self, setup: Setup, check: Callable[[], None], niceness: int
+  ) -> None:
+    """Takes a function that raises if waiting has become pointless.
+
+    The `niceness` is that of its syncer.
+    """
+    self._setup, self._check, self._niceness = setup, check, niceness
     self._syncer: OwnSyncer | None = None
     live = setup.config.live
     silence_s = max(live.dead_after_s, live.lease_s)
@@ -114,7 +119,9 @@ class LoopRunner:
     if self._syncer is not None:
       self._syncer.close()
     confined = importing.confine_to(setup.config)
-    self._syncer = OwnSyncer(setup.config.live, setup.workdir, flags, confined)
+    self._syncer = OwnSyncer(
+      setup.config.live, setup.workdir, flags, confined, self._niceness
+    )
 
   def await_run(self) -> None:
     """Waits until a syncer has created the run."""

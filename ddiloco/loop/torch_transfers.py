@@ -131,23 +131,23 @@ class TorchTransfers:
     else:
       arrays = allocate(specs)
       targets = list(map(view, arrays))
-    events = {}
+    markers = {}
     for run in runs:
       if run.is_asynchronous:
-        events[run.device] = self._download(leaves, run, run.select(targets))
+        markers[run.device] = self._download(leaves, run, run.select(targets))
         continue
       for x in run.segments:
         _select(targets[x.array], x).copy_(leaves[x.tensor].select(x.box))
 
     def wait() -> None:
-      for event in events.values():
-        event.synchronize()
+      for marker in markers.values():
+        marker.block_until_ready()
 
     return arrays, wait
 
   def _download(
     self, leaves: Sequence[Leaf], run: _Run, target: torch.Tensor
-  ) -> torch.cuda.Event:
+  ) -> torch_devices.Marker:
     device, first = run.device, run.segments[0].start
     side = torch_devices.get_side_stream(device, is_upload=False)
     with self.follow_loop(device):
@@ -158,7 +158,7 @@ class TorchTransfers:
     with torch.cuda.stream(side):
       target.copy_(staged, non_blocking=True)
       staged.record_stream(side)
-      return torch_devices.record_event(device)
+      return torch_devices.Marker([device])
 
   def stage(
     self,
