@@ -62,7 +62,7 @@ settings than its command gives them.
 
 _OTHERS = "Which settings matter?"
 _QUESTIONS = {
-  "What does my own script gain?": "own_script",
+  "What does my own script gain?": "own_script late_versions",
   "How close is it to data-parallel training?": "ablations headline_1m",
   "What if the learners read unlike data?": "unlike",
   "What do unequal speeds and slow links cost?": (
