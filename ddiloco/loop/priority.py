@@ -17,7 +17,7 @@ import jax
 
 from ddiloco.loop.leaves import InPlaceLeaf, Leaves
 
-_NICENESS = int(os.environ.get("NN", 10))
+_NICENESS = 10
 _VALUES_MIN = 1 << 24
 
 
