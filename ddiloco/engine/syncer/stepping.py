@@ -71,6 +71,11 @@ class BufferPool:
     """Takes the size of the model's parameters."""
     self._in_heap = model_bytes < MODEL_BYTES_MIN
     self._mappings: list[_Mapping] = []
+    self._following = 0
+
+  def expect(self, following: int) -> None:
+    """Takes how many versions the round makes after the next one."""
+    self._following = following
 
   def allocate(self, specs: Sequence[jax.ShapeDtypeStruct]) -> list[np.ndarray]:
     """Returns uninitialised arrays.
@@ -99,7 +104,7 @@ class BufferPool:
     memory = _map_pages(size, free.pop(0).memory if free else None)
     base = np.frombuffer(memory, np.uint8)
     taken = _Mapping(memory, weakref.ref(base))
-    self._mappings = [*used, taken, *free[:_SPARES_MAX]]
+    self._mappings = [*used, taken, *free[: _SPARES_MAX + self._following]]
     return base
 
 

@@ -72,3 +72,14 @@ def test_rounds_reuse_their_memory_and_give_the_same_bits(monkeypatch):
   mapped, places = play()
   assert mapped == in_heap and len(set(mapped)) == 6
   assert len(places) == 3  # the committed version, and two candidates
+
+
+def test_a_round_of_several_fragments_reuses_the_pages_of_the_last_one():
+  pool = stepping.BufferPool(stepping.MODEL_BYTES_MIN)
+  versions = [filled(pool, 7) for _ in range(6)]
+  versions.clear()
+  for following in (2, 1, 0):
+    pool.expect(following)
+    versions += pool.allocate([jax.ShapeDtypeStruct((4096,), np.float32)])
+  assert all(set(x) == {7} for x in versions)
+  assert len(pool._mappings) == 4
