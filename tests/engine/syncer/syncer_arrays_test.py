@@ -75,7 +75,7 @@ def play_round(arrays, t, updates, p=0):
 def cut_finely(monkeypatch, values=64):
   """Divides small fragments as large ones are."""
   monkeypatch.setattr(partition, "CHUNK_VALUES_MAX", values)
-  monkeypatch.setattr(merging, "_THREADS_FROM_VALUES", 0)
+  monkeypatch.setattr(merging, "THREADS_FROM_VALUES", 0)
   monkeypatch.setattr(arrays_lib, "_THREADS_FROM_BYTES", 0)
   fresh = functools.cache(merging.FragmentRound)
   monkeypatch.setattr(arrays_lib, "fragment_round", fresh)
