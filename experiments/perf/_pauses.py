@@ -22,7 +22,8 @@ class Pause(msgspec.Struct, frozen=True):
 
   pause_s: float  # the mean over the second half of the steps
   floor_s: float
-  interval: int  # the real H at the end
+  interval: int  # the real H that the learner reports at the end
+  counted: float  # the H that the merges in the second half amount to
   added_bytes: int  # the loop's peak memory, less what it held before joining
 
   @property
@@ -53,23 +54,26 @@ def _time_median(work: Callable[[int], object], clock: _Clock, n: int) -> float:
 
 def _measure(
   job: Job, params: Any, train: Callable[[Any], Any], clock: _Clock
-) -> tuple[float, int, int]:
-  """Returns the pause, the real H and the added memory."""
+) -> tuple[float, int, float, int]:
+  """Returns the pause, the reported and the counted H, and the added memory."""
   import ddiloco
 
   join = ddiloco.join  # This imports its modules, whose memory is left out.
   held_bytes, pauses = read_usage(os.getpid()).resident_bytes, []
   island = join(job.run, params, learner=0)
-  params = island.params
+  params, rounds = island.params, []
   for step in range(job.marks[-1]):
     params = train(params)
     time.sleep(job.step_s)
     begun_s = clock()
     params = island.step(params, tokens=1, loss=1.0 / (step + 1))
     pauses.append(clock() - begun_s)
+    rounds.append(island.round)
   added_bytes = read_usage(os.getpid()).peak_bytes - held_bytes
-  pause_s = statistics.mean(pauses[len(pauses) // 2 :])
-  return pause_s, island.interval_steps, added_bytes
+  half = len(pauses) // 2
+  counted = INTERVAL * half / max(rounds[-1] - rounds[-1 - half], 1)
+  pause_s = statistics.mean(pauses[-half:])
+  return pause_s, island.interval_steps, counted, added_bytes
 
 
 def measure_torch(job: Job, _: Meter) -> Pause:

@@ -46,9 +46,11 @@ more than two cores. These figures have three limits:
   learner would leave to its device.
 - A cell is a few seconds of one run, so only large differences mean something.
 
-The rows for `island.step` have one learner with all defaults. They are the mean
-of the second half of 288 steps with PyTorch, and of 1,440 with JAX. That mean
-is multiplied by the last real H over 24, because a higher H would lower it.
+With `--pauses`, one learner has all defaults. Its time is the mean of the
+second half of 288 steps with PyTorch, and of 1,440 with JAX. That mean is
+multiplied by the H that it reports last, over 24, because a higher H would
+lower it. A syncer that stalls makes the counted H higher still. Scaling by that
+one gives an upper bound, because it also multiplies the fixed cost of a step.
 With PyTorch it is elapsed time, and the floor is one copy and one addition of
 a fragment. With JAX it is the thread's CPU time, and the floor is one jitted
 call on all tensors. Added memory is the peak resident size of the loop's
@@ -113,7 +115,7 @@ _LEARNERS = flags.DEFINE_list(
 _PAUSES = flags.DEFINE_list(
   "pauses",
   None,
-  "Of torch, jax and memory; default: all, unless there is a GPU or --kinds.",
+  "Time island.step beside its floor instead; of torch, jax and memory.",
 )
 _SLEEP = flags.DEFINE_bool(
   "sleep", None, "Whether the steps sleep; default: unless there is a GPU."
@@ -382,7 +384,8 @@ _PAUSE_BOUNDS = {"torch": 3, "jax": 4}
 _PAUSE_HEAD = [
   "in `island.step`",
   "ms a step",
-  "real H",
+  "reported H",
+  "counted H",
   "ms at H = 24",
   "floor, ms",
   "added memory, GB",
@@ -399,8 +402,8 @@ def _time_pause(bench: _Bench, library: str, checkout: str = "") -> Pause:
 
 
 def _tabulate_pause(title: str, x: Pause) -> Table:
-  times = 1e3 * x.pause_s, x.interval, 1e3 * x.scaled_s, 1e3 * x.floor_s
-  return [_PAUSE_HEAD, [title, *times, x.added_bytes / 1e9]]
+  times = 1e3 * x.pause_s, x.interval, x.counted, 1e3 * x.scaled_s
+  return [_PAUSE_HEAD, [title, *times, 1e3 * x.floor_s, x.added_bytes / 1e9]]
 
 
 def _measure_pause(
@@ -413,6 +416,8 @@ def _measure_pause(
     name = f"{title}: time at H = 24 over the floor"
     ratio = ours.scaled_s / ours.floor_s
     yield Target(name, ratio, at_most=_PAUSE_BOUNDS[library])
+    ratio *= ours.counted / ours.interval
+    yield Target(f"{title}: the same, scaled by the counted H", ratio)
     if baseline:
       other = "the other checkout" if _BASELINE.value else f"release {_RELEASE}"
       theirs = _time_pause(bench, library, baseline)
@@ -420,7 +425,7 @@ def _measure_pause(
       name = f"{title}: added memory, relative to {other}"
       yield Target(name, ours.added_bytes / theirs.added_bytes, at_most=1.1)
   except JobError as error:
-    yield [_PAUSE_HEAD, [title, f"failed: {error}", *[None] * 4]]
+    yield [_PAUSE_HEAD, [title, f"failed: {error}", *[None] * 5]]
 
 
 def _list_versions(kinds: list[str]) -> Table:
@@ -442,7 +447,7 @@ def _measure(folder: pathlib.Path) -> Iterator[Target | Table]:
   usual = ["1", "2", "8"] if sleeps else ["1"]
   counts = [int(x) for x in _choose(_LEARNERS, numbers, usual)]
   known = ["torch", "memory", "jax"] if "torch" in installed else ["jax"]
-  pauses = _choose(_PAUSES, known, known if sleeps and not _KINDS.value else [])
+  pauses = _choose(_PAUSES, known, [])
   baseline = ""
   if "memory" in pauses:
     (folder / "release").mkdir()
@@ -462,5 +467,11 @@ def _measure(folder: pathlib.Path) -> Iterator[Target | Table]:
   yield _list_versions(kinds)
 
 
+def _name_part() -> str:
+  if _PAUSES.value:
+    return "pauses"
+  return "" if _sleeps() else "gpu"
+
+
 if __name__ == "__main__":
-  command("accelerator", _measure, lambda: "" if _sleeps() else "gpu")
+  command("accelerator", _measure, _name_part)
