@@ -77,9 +77,13 @@ def draw_tokens(shape: Shape) -> np.ndarray:
   return (shape.vocabulary * shares).astype(np.int32)
 
 
-@jax.jit
-def _shrink(params: Any) -> Any:
-  return jax.tree.map(lambda x: 0.9999 * x - 1e-5, params)
+def _make_shrinker(like: Any) -> Callable[[Any], Any]:
+  """Returns a step that keeps the shardings, as the built-in one does."""
+
+  def shrink(params: Any) -> Any:
+    return jax.tree.map(lambda x: 0.9999 * x - 1e-5, params)
+
+  return jax.jit(shrink, out_shardings=jax.tree.map(lambda x: x.sharding, like))
 
 
 @jax.jit
@@ -99,6 +103,7 @@ class Program:
     self.before_step: Callable[[], None] = lambda: None
     self._shape = Shape(**config.options["shape"])
     self._loss: Any = None
+    self._shrink = _make_shrinker(self.model.abstract_params())
     self.set_step_s(float(config.options["step_s"]))
 
   def set_step_s(self, step_s: float) -> None:
@@ -130,7 +135,7 @@ class Program:
     self.before_step()
     metrics: dict[str, Any]
     if self._step_s:
-      state = state._replace(params=_shrink(state.params))
+      state = state._replace(params=self._shrink(state.params))
       metrics = {"loss": self._device.dispatch()}
     else:
       state, metrics = self.model.step(state, batch, clock)
@@ -260,8 +265,9 @@ def _train_peer_loop(job: Job, meter: Meter) -> None:
     job.run, params, learner=job.learner, syncer=False
   ) as island:
     params = island.params
+    shrink = _make_shrinker(params)
     while True:
-      params = _shrink(params)
+      params = shrink(params)
       meter.fill_step()
       params = island.step(params, tokens, opt_state=state)
       meter.count_step(lambda: None)
