@@ -51,9 +51,8 @@ settings than its command gives them.
     In [one run with stand-in steps](../perf/README.md#peer_hosts), the host
     with the active syncer sends about 1.5 times as many as torchft. A host
     uses 1 to 5.6 times the CPU time, 3 to 7.5 times as much to start, and
-    more memory. The pause between steps is 0.66 times torchft's for
-    SmolLM2-135M, and 0.56 times for its adapters. Expect a worse ratio on a
-    GPU, which idles while ddiloco encodes on the CPU.
+    more memory. The pause between steps is 0.35 times torchft's for
+    SmolLM2-135M, and 0.38 times for its adapters. No GPU was measured.
 11. **A run of 12 B parameters has only been rehearsed, scaled down.** With a
     stand-in for the model and [links of 2 Gbit/s](../flagship/README.md), all
     tokens are merged, and a killed learner is back after 5 minutes. That shows
@@ -62,7 +61,7 @@ settings than its command gives them.
 
 _OTHERS = "Which settings matter?"
 _QUESTIONS = {
-  "What does my own script gain?": "own_script late_versions",
+  "What does my own script gain?": "own_script",
   "How close is it to data-parallel training?": "ablations headline_1m",
   "What if the learners read unlike data?": "unlike",
   "What do unequal speeds and slow links cost?": (

@@ -57,7 +57,12 @@ call on all tensors. Added memory is the peak resident size of the loop's
 process while it joins and trains, less what it held before. The comparison with
 release 0.10.0 needs the git history, or `--baseline=CHECKOUT`.
 
-The benchmark needs Linux.
+**The PyTorch loop misses its bound of 3 on two cores.** The syncer needs more
+than both, so H triples, and the scaling triples each step's fixed cost too. The
+loop also copies twice: once to send, and once to keep its last step's weights.
+Those copies compete with the syncer, whereas the floor is timed on idle cores.
+
+The benchmark needs Linux, and **has not run on a GPU**.
 """
 
 import contextlib

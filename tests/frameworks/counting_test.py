@@ -3,6 +3,7 @@
 See `tests.loop.counting_loop`. As a program, this is a rank of one learner.
 """
 
+import importlib
 import pathlib
 import sys
 import time
@@ -12,13 +13,13 @@ import numpy as np
 import pytest
 
 import ddiloco
-from tests.frameworks.copies_test import StateMasters
-from tests.frameworks.waiting_test import make_masters
 from tests.live import processes
 from tests.loop import counting_loop as loop
 from tests.loop.counting_test import assert_counted
 
 torch = pytest.importorskip("torch")
+copies = importlib.import_module("tests.frameworks.copies_test")
+waiting = importlib.import_module("tests.frameworks.waiting_test")
 pytestmark = [pytest.mark.torch, pytest.mark.live, pytest.mark.slow]
 
 
@@ -64,8 +65,8 @@ def check(run, final, dtypes):
   [
     (["float32", "float32"], torch.optim.SGD),
     (["bfloat16", "float32"], torch.optim.SGD),
-    (["bfloat16", "bfloat16"], make_masters),
-    (["bfloat16", "bfloat16"], StateMasters),
+    (["bfloat16", "bfloat16"], waiting.make_masters),
+    (["bfloat16", "bfloat16"], copies.StateMasters),
   ],
 )
 def test_no_step_is_lost_or_doubled(tmp_path, dtypes, kind):

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
   from ddiloco.engine.actor import Work
   from ddiloco.protocol.learner_types import Fetch
 
-SEEDS = range(132_000, 132_048)
+SEEDS = range(132_000, 132_022)
 GROUP, LATE = "several learners", "joined, versions a step later"
 _STEP_NS = 100_000_000
 _ROUNDS_MAX = 1000

@@ -21,6 +21,7 @@ WALL_CLOCK = {
   "ddiloco/live/roles.py": "dates an island's evaluations",
   "ddiloco/live/setup.py": "dates a life, in its tape's header",
   "ddiloco/lm/text/sandbox.py": "gives chat templates a fixed date",
+  "ddiloco/loop/torch_replicas.py": "gives Gloo a timeout, and reads no clock",
   "ddiloco/planning/goodput.py": "reads the dates that a log states",
   "ddiloco/report/follow.py": "dates a page that follows a run",
   "ddiloco/report/summary.py": "shows a date",
