@@ -4,7 +4,7 @@ import collections
 import functools
 import math
 import weakref
-from collections.abc import Callable, MutableSequence, Sequence
+from collections.abc import MutableSequence, Sequence
 from typing import cast
 
 import jax
@@ -101,8 +101,7 @@ class InPlacePieces(LeafPieces):
   def stage(self, p: int, leaves: Sequence[Leaf], change: Arrays) -> Addition:
     """See `InPlaceTrainer`."""
     arrays, segments = map(np.asarray, change), self._packing.list_segments(p)
-    add = self._get_transfers(p, leaves).stage(leaves, segments, list(arrays))
-    return cast(Callable[[Sequence[Leaf]], None], add)
+    return self._get_transfers(p, leaves).stage(leaves, segments, list(arrays))
 
   def take_narrow(self, p: int, leaves: Sequence[Leaf]) -> Arrays:
     """See `Parameters`."""

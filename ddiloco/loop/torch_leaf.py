@@ -4,6 +4,7 @@ import gc
 import math
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from typing import Any
 
 import jax
 import numpy as np
@@ -99,7 +100,8 @@ class TorchLeaf(InPlaceLeaf):
   def sample(self, index: Index) -> Fetched:
     """See `InPlaceLeaf`."""
     if self._bits is not None:
-      data = self._bits[*index, ...].data.tobytes()
+      box: Any = (*index, ...)  # A scalar stays an array.
+      data = self._bits[box].data.tobytes()
       values = np.frombuffer(data, self.dtype)
       return values.astype(np.float32) if values.itemsize > 4 else values
     return torch_devices.fetch(

@@ -20,8 +20,8 @@ _Clock = Callable[[], float]
 class Pause(msgspec.Struct, frozen=True):
   """The figures of one loop."""
 
-  pause_s: float  # the mean over the second half of the steps
   floor_s: float
+  pause_s: float  # the mean over the second half of the steps
   interval: int  # the real H that the learner reports at the end
   counted: float  # the H that the merges in the second half amount to
   added_bytes: int  # the loop's peak memory, less what it held before joining
@@ -96,8 +96,8 @@ def measure_torch(job: Job, _: Meter) -> Pause:
     return params
 
   floor_s = _time_median(copy_and_add, time.perf_counter, 25)
-  pause_s, *others = _measure(job, params, train, time.perf_counter)
-  return Pause(pause_s, floor_s, *others)
+  figures = _measure(job, params, train, time.perf_counter)
+  return Pause(floor_s, *figures)
 
 
 def measure_jax(job: Job, _: Meter) -> Pause:
@@ -110,5 +110,5 @@ def measure_jax(job: Job, _: Meter) -> Pause:
   floor_s = _time_median(
     lambda _: jax.block_until_ready(train(params)), time.thread_time, 50
   )
-  pause_s, *others = _measure(job, params, train, time.thread_time)
-  return Pause(pause_s, floor_s, *others)
+  figures = _measure(job, params, train, time.thread_time)
+  return Pause(floor_s, *figures)
