@@ -25,6 +25,7 @@ from ddiloco.protocol.invariants import InvariantError
 from ddiloco.protocol.learner_options import LEFT
 from ddiloco.protocol.learner_types import LearnerState, StepDone
 from ddiloco.protocol.messages import Commit
+from ddiloco.protocol.verdict import is_negligible
 from ddiloco.sim.process import Process
 from ddiloco.sim.world import World
 
@@ -112,7 +113,7 @@ class LeavingTrial:
   def _check_merged(self, name: str, last: LearnerState) -> None:
     """Requires that later commits have merged each unmerged step once."""
     later = [x for t, x in self._world.commits.items() if t > last.seen]
-    if any(x.learner == last.learner for y in later for x in y.refused):
+    if any(_has_refused(commit, last.learner) for commit in later):
       return  # A refusal drops steps on purpose.
     merged = [view.merged_steps for view in last.fragments]
     for commit in later:
@@ -145,6 +146,12 @@ class LeavingTrial:
           _check_version(final, anchors, commit, p)
       previous = t
     return "final_mean"
+
+
+def _has_refused(commit: Commit, learner: int) -> bool:
+  """A refused update is listed with the merged ones if the quorum needs it."""
+  weightless = (x for x in commit.counted if is_negligible(x.weight))
+  return any(x.learner == learner for x in (*commit.refused, *weightless))
 
 
 def _check_version(

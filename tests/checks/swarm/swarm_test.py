@@ -63,6 +63,14 @@ def test_a_loop_may_leave_with_steps_that_are_already_stale(monkeypatch):
 
 
 @pytest.mark.slow
+def test_a_loop_may_leave_with_steps_that_a_quorum_has_refused(monkeypatch):
+  assert running.run_seed(807950831).violation is None
+  # The same run, judged as if its update without weight had been merged.
+  monkeypatch.setattr(leaving, "is_negligible", lambda _: False)
+  assert "26 of its last 28 merged" in running.run_seed(807950831).violation
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", ONCE_FAILED)
 def test_what_once_failed_holds(seed, monkeypatch):
   draw_only(monkeypatch, "wide")  # as these seeds were drawn
