@@ -21,7 +21,7 @@ from ddiloco.live import compiled
 from ddiloco.live.log import logger
 from ddiloco.live.run import workdir as workdir_lib
 from ddiloco.live.setup import Setup
-from ddiloco.loop import advice, frameworks, gradient_sizes, priority, ranks
+from ddiloco.loop import advice, frameworks, gradient_sizes, ranks
 from ddiloco.loop import average as average_lib
 from ddiloco.loop import hosts as hosts_lib
 from ddiloco.loop import leaves as leaves_lib
@@ -96,7 +96,6 @@ def join(
     params = model.list_leaves(params)
     if model.group is not None and not model.group.leads:
       return Island(None, params, learner, None, model=model).start()
-    priority.start_jax(priority.choose_niceness(params))
   else:
     leaves = list(leaves_lib.numeric_leaves(params).values())
     if hosts_lib.is_collective(leaves, str(place), learner, collective):

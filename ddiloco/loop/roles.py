@@ -330,10 +330,12 @@ class LeaderRole(Role):
     super().__init__(params, learner, hosts)
     self._setup, self._syncer_flags = setup, syncer
     self.config, self._cache = setup.config, setup.workdir / "cache"
+    niceness = priority.choose_niceness(self.leaves)
+    priority.start_jax(niceness)
     self._runner = LoopRunner(
       setup,
       hosts.raise_failure if hosts else lambda: None,
-      priority.choose_niceness(self.leaves),
+      niceness,
     )
     self._found, self._first_exchange = found, setup.exchange
     self._recorded: list[Group] = []

@@ -102,7 +102,7 @@ class VersionApplier:
     self._corrector = corrector
     self._checks = CheckSchedule(layout)
     self._checker = ThreadPoolExecutor(1, "checksums")
-    self._check = jax_settings.Threads().wrap(self._is_intact)
+    self._threads = jax_settings.Threads()
     # Each fragment has at most one check whose result is yet to be read.
     self._verdicts: dict[int, Future[bool]] = {}
     self.downlink = make_downlink(config, layout)
@@ -357,7 +357,8 @@ class VersionApplier:
     held = Held(ref, anchors)
     is_free = p not in self._verdicts and not self._is_cheap_to_check(p)
     if is_free and self._checks.count_use(p):
-      self._verdicts[p] = self._checker.submit(self._check, p, held)
+      check = self._threads.wrap(self._is_intact)
+      self._verdicts[p] = self._checker.submit(check, p, held)
     self._fragments[p].held = held
 
   def check_held(self, p: int) -> Held | None:
