@@ -150,8 +150,8 @@ class LeavingTrial:
 
 def _has_refused(commit: Commit, learner: int) -> bool:
   """A refused update is listed with the merged ones if the quorum needs it."""
-  weightless = (x for x in commit.counted if is_negligible(x.weight))
-  return any(x.learner == learner for x in (*commit.refused, *weightless))
+  weightless = [x.learner for x in commit.counted if is_negligible(x.weight)]
+  return learner in weightless or learner in [x.learner for x in commit.refused]
 
 
 def _check_version(
