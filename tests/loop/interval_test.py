@@ -39,13 +39,15 @@ def test_it_follows_the_pace_and_the_learners_speed(pace, step_ns, expected):
 @pytest.mark.slow
 def test_two_new_loops_read_the_interval_of_the_warm_up(tmp_path):
   def join(learner):
-    sync = {"num_fragments": 2, "interval_steps": 240, "warmup_steps": 5000}
+    sync = {"num_fragments": 2, "interval_steps": 240, "warmup_steps": 50000}
     options = {"codec": SETTINGS["codec"], "sync": sync, "syncer": not learner}
     return ddiloco.join(tmp_path, params(1.0), learner=learner, **options)
 
   with contextlib.suppress(EOFError), join(0) as first, join(1) as second:
     trees = {first: first.params, second: second.params}
-    for _ in range(500):
+    # The warm-up begins once the syncer has measured both learners. That takes
+    # three rounds or more, and H then stays at 40 until step 8,333.
+    for _ in range(8000):
       trees = {x: train(x, tree, 1) for x, tree in trees.items()}
       if first.round > 8 and first.interval_steps < 60:
         break
