@@ -30,6 +30,10 @@ F32_MAX = np.float32(np.finfo(np.float32).max)
 F32_TINY = np.float32(np.finfo(np.float32).tiny)  # Smallest normal value.
 _BF16_MAX = np.float32(jnp.finfo(jnp.bfloat16).max)
 _MANTISSA_BITS = {"bf16": 7, "f32": 16}  # Of a scale, without the implied one.
+# A fit counts values in such parts of a unit. With `reach` * `top` below 64,
+# its sums over the largest block, of 2^16 values, are exact in 32 bits.
+_FIT_PARTS = 512
+TWO_BIT_LEVELS = 0, 3, -5, -2  # of asym2, by their stored codes
 _DTYPES = {"bf16": jnp.bfloat16, "f32": jnp.float32}
 
 
@@ -107,6 +111,11 @@ class _Grid(NamedTuple):
   top: int  # the largest level
   to_codes: Callable[[jax.Array, jax.Array | None], jax.Array]
   to_levels: Callable[[jax.Array], jax.Array]
+  # If not 0, the codes are chosen as if the block's largest magnitude were this
+  # many units, and the scale is then fitted to them by least squares.
+  reach: float = 0
+  # The scale's sign makes the largest value negative, where the top level is.
+  is_lopsided: bool = False
 
 
 def _integers(bits: int) -> _Grid:
@@ -159,16 +168,30 @@ def _odd_integers() -> _Grid:
     up = y > low + 2 * (0.5 if u is None else u)
     return jnp.where(up, low + 2, low) // 2
 
-  return _Grid(2, 3, to_codes, lambda codes: 2 * codes + 1)
+  return _Grid(2, 3, to_codes, lambda codes: 2 * codes + 1, reach=5.25)
+
+
+def _lopsided() -> _Grid:
+  """`TWO_BIT_LEVELS`, in the codes of int4. They keep a zero at zero.
+
+  On normal values the squared error is 5% above that of `_odd_integers`. On
+  heavy tails and sparse rows it is far lower.
+  """
+
+  def to_codes(y: jax.Array, u: jax.Array | None) -> jax.Array:
+    below = jnp.where(y < -3.5, -5, -2)
+    return jnp.where(y < -1, below, jnp.where(y > 1.5, 3, 0))
+
+  return _Grid(4, 5, to_codes, lambda x: x, reach=6.875, is_lopsided=True)
 
 
 def _signs() -> _Grid:
   """The levels 1 and -1; the mean magnitude is their best scale."""
-  return _Grid(1, 1, lambda y, u: y < 0, lambda codes: 1 + 2 * codes)
+  return _Grid(1, 1, lambda y, u: y < 0, lambda x: 1 + 2 * x, reach=32)
 
 
-def _scaled(grid: _Grid, options: CodecConfig, *, mean: bool = False) -> Coder:
-  """Packed codes and one scale a block, from its largest or mean magnitude.
+def _scaled(grid: _Grid, options: CodecConfig) -> Coder:
+  """Packed codes and one scale a block.
 
   The part of a tensor is (codes [blocks, bytes of a block], scales [blocks]).
   With n codes to a byte, value i of a block stands in its lowest bits, value
@@ -177,9 +200,7 @@ def _scaled(grid: _Grid, options: CodecConfig, *, mean: bool = False) -> Coder:
   """
   bits, per_byte = grid.bits, 8 // grid.bits
   align = max(per_byte, 2)  # Tensors shorter than a block are a narrower one.
-  # Beyond this scale a level would be infinite.
   mantissa = _MANTISSA_BITS[options.scale]
-  cap = _truncated(F32_MAX / np.float32(grid.top), mantissa)
 
   def blocks_of(shape: Shape) -> tuple[int, int]:
     size = math.prod(shape)
@@ -189,30 +210,10 @@ def _scaled(grid: _Grid, options: CodecConfig, *, mean: bool = False) -> Coder:
   def encode(x: jax.Array, key: jax.Array | None) -> Part:
     size, (blocks, width) = x.size, blocks_of(x.shape)
     x = _in_blocks(x, blocks, width)
-    largest = _largest_magnitude(x)
-    scale = largest * np.float32(1 / grid.top)
-    if mean:
-      scale = _mean_magnitude(x, largest, size - (blocks - 1) * width)
-    usable = (scale >= F32_TINY) & (largest <= F32_MAX)
-    # To nearest, not up: with clipped codes the top value is off by no more
-    # than half a step either way, and the steps are finer.
-    scale = jax.lax.reduce_precision(scale, 8, mantissa)
-    scale = jnp.minimum(scale, cap)
-    # A subnormal value is 0 here whether or not the processor flushes it.
-    normal = (jnp.abs(x) >= F32_TINY) & (jnp.abs(x) <= F32_MAX)
-    x = jnp.where(normal, x, 0.0)
-    if not mean:  # signs have no unit
-      # Nor may the reciprocal of a scale be subnormal.
-      unit = jnp.where(scale > 1, np.float32(2**-8), 1.0)
-      inverse = jnp.where(usable, 1 / (scale * unit), 0.0)
-      x = flushed((x * unit) * inverse)
-    scale = jnp.where(usable, scale, 0.0)
-    scale = jnp.where(largest <= F32_MAX, scale, jnp.nan)
-    codes = grid.to_codes(x, None if key is None else _uniform(key, x.shape))
-    codes = jnp.where(usable, codes, 0).astype(jnp.int32)
+    last = size - (blocks - 1) * width
+    codes, scale = _quantize(grid, x, key, mantissa, last)
     scale = scale.astype(_DTYPES[options.scale])
-    codes = _pack(codes, bits).reshape(blocks, width // per_byte)
-    return codes, scale.reshape(blocks)
+    return codes.reshape(blocks, width // per_byte), scale.reshape(blocks)
 
   def values(part: Part, shape: Shape) -> jax.Array:
     blocks, width = blocks_of(shape)
@@ -224,7 +225,7 @@ def _scaled(grid: _Grid, options: CodecConfig, *, mean: bool = False) -> Coder:
   def lengths(part: Part, shape: Shape) -> jax.Array:
     (codes, scales), (blocks, width) = part, blocks_of(shape)
     squares = _squares(grid, codes, math.prod(shape) - (blocks - 1) * width)
-    return scales.astype(jnp.float32) * jnp.sqrt(squares)
+    return jnp.abs(scales.astype(jnp.float32)) * jnp.sqrt(squares)
 
   def spec(shape: Shape) -> Specs:
     blocks, width = blocks_of(shape)
@@ -237,12 +238,87 @@ def _scaled(grid: _Grid, options: CodecConfig, *, mean: bool = False) -> Coder:
   return Coder(encode, values, spec, lengths)
 
 
+def _two_bits(options: CodecConfig) -> Coder:
+  """The coder of asym2, which is int4 during its warm-up.
+
+  In place of a key, `encode` takes whether the warm-up lasts. It computes both
+  encodings, because a branch would make the host wait for a GPU.
+  """
+  wide, narrow = _scaled(_integers(4), options), _scaled(_lopsided(), options)
+
+  def encode(x: jax.Array, is_warmup: jax.Array | None) -> Part:
+    part = narrow.encode(x, None)
+    if is_warmup is None:
+      return part
+    choose = functools.partial(jnp.where, is_warmup)
+    return tuple(map(choose, wide.encode(x, None), part, strict=True))
+
+  return wide._replace(encode=encode)
+
+
+def _quantize(
+  grid: _Grid, x: jax.Array, key: jax.Array | None, mantissa: int, last: int
+) -> tuple[jax.Array, jax.Array]:
+  """Returns the packed codes of blocks, and their scales as f32[..., 1].
+
+  The last block has `last` values. Stochastic rounding is right on average only
+  if no value lies beyond the levels, so its scales are never fitted.
+  """
+  # Beyond this scale a level would be infinite.
+  cap = _truncated(F32_MAX / np.float32(grid.top), mantissa)
+
+  def round_scale(scale: jax.Array) -> jax.Array:
+    # To nearest, not up: with clipped codes the top value is off by no more
+    # than half a step either way, and the steps are finer.
+    return jnp.minimum(jax.lax.reduce_precision(scale, 8, mantissa), cap)
+
+  largest, is_negative = _find_largest(x)
+  sign = jnp.where(is_negative, 1.0, -1.0) if grid.is_lopsided else 1.0
+  is_fitted = grid.reach > 0 and key is None
+  scale = largest * np.float32(1 / (grid.reach if is_fitted else grid.top))
+  usable = (scale >= F32_TINY) & (largest <= F32_MAX)
+  if not is_fitted:
+    scale = round_scale(scale)
+  # A subnormal value is 0 here whether or not the processor flushes it.
+  normal = (jnp.abs(x) >= F32_TINY) & (jnp.abs(x) <= F32_MAX)
+  # Nor may the reciprocal of a scale be subnormal.
+  unit = jnp.where(scale > 1, np.float32(2**-8), 1.0)
+  inverse = jnp.where(usable, sign / (scale * unit), 0.0)
+  y = flushed((jnp.where(normal, x, 0.0) * unit) * inverse)
+  codes = grid.to_codes(y, None if key is None else _uniform(key, x.shape))
+  codes = _pack(jnp.where(usable, codes, 0).astype(jnp.int32), grid.bits)
+  if is_fitted:
+    # Without the barrier, XLA's CPU compiler stores a code in 32 bits.
+    codes = jax.lax.optimization_barrier(codes)
+    scale = scale * _fit(grid, y, codes, last)[..., None]
+    usable &= scale >= F32_TINY
+    scale = round_scale(scale)
+  scale = jnp.where(usable, sign * scale, 0.0)
+  scale = jnp.where(largest <= F32_MAX, scale, jnp.nan)
+  return codes, scale
+
+
+def _fit(grid: _Grid, y: jax.Array, packed: jax.Array, last: int) -> jax.Array:
+  """Returns the factor on each block's levels that comes closest to y.
+
+  The decoded block is then a projection of the block, so its error is never
+  the larger of the two. The sums are of integers, so their order is free.
+  """
+  count, total = packed.shape[-1], 0
+  for k in range(8 // grid.bits):
+    level = grid.to_levels(_code(packed, grid.bits, k).astype(jnp.int32))
+    parts = jnp.round(y[..., k * count : (k + 1) * count] * _FIT_PARTS)
+    total += parts.astype(jnp.int32) * level
+  products = jnp.sum(total, axis=-1).astype(jnp.float32)
+  return products / (_FIT_PARTS * jnp.maximum(_squares(grid, packed, last), 1))
+
+
 def _squares(grid: _Grid, packed: jax.Array, last: int) -> jax.Array:
   """The sum of the squared levels of each block; the last has `last` values.
 
   As f32[blocks]. The sum itself is exact in 32 bits, so its order is free.
   """
-  blocks, count = packed.shape
+  blocks, count = len(packed), packed.shape[-1]
   total = 0
   for k in range(8 // grid.bits):
     level = grid.to_levels(_code(packed, grid.bits, k)).astype(jnp.int32)
@@ -251,7 +327,7 @@ def _squares(grid: _Grid, packed: jax.Array, last: int) -> jax.Array:
       place = jax.lax.broadcasted_iota(jnp.int32, packed.shape, 1) + k * count
       level = jnp.where((row < blocks - 1) | (place < last), level, 0)
     total += level * level
-  return jnp.sum(total, axis=1).astype(jnp.float32)
+  return jnp.sum(total, axis=-1).astype(jnp.float32)
 
 
 def _block_shape(shape: Shape, blocks: int, width: int) -> Shape:
@@ -357,44 +433,22 @@ def _place_dtype(width: int) -> np.dtype:
 # --- Parts ------------------------------------------------------------------
 
 
-def _largest_magnitude(x: jax.Array) -> jax.Array:
-  """Each block's largest magnitude, [..., width] -> [..., 1]; NaN: inf.
+def _find_largest(x: jax.Array) -> tuple[jax.Array, jax.Array]:
+  """Each block's largest magnitude, [..., 1], and whether it is negative.
 
-  As an infinity, a NaN survives any maximum, also one between devices. Rows
-  are halved first because XLA would write all magnitudes to memory to reduce
-  long rows on a CPU. Magnitudes are ordered as their bits are, and comparing
-  those as integers takes one pass.
+  A NaN counts as an infinity, which survives any maximum, also one between
+  devices. Rows are halved first because XLA would write all magnitudes to
+  memory to reduce long rows on a CPU. Magnitudes are ordered as their bits are,
+  so one pass compares those as integers, with the sign as the lowest bit.
   """
-  bits = jax.lax.bitcast_convert_type(x, jnp.int32) & 0x7FFFFFFF
+  bits = jax.lax.bitcast_convert_type(x, jnp.uint32)
+  bits = (bits << 1) | (bits >> 31)
   while bits.shape[-1] > 16 and bits.shape[-1] % 2 == 0:
     half = bits.shape[-1] // 2
     bits = jnp.maximum(bits[..., :half], bits[..., half:])
-  infinity = np.float32(np.inf).view(np.int32)
-  largest = jnp.minimum(jnp.max(bits, axis=-1, keepdims=True), infinity)
-  return jax.lax.bitcast_convert_type(largest, jnp.float32)
-
-
-def _mean_magnitude(x: jax.Array, largest: jax.Array, last: int) -> jax.Array:
-  """Each block's mean magnitude, [..., 1]; the last has `last` values.
-
-  Summed by halves, so in one order whatever the sharding, and in units of the
-  power of two below the largest, so that neither end leaves the range of f32.
-  """
-  width = x.shape[-1]
-  bits = jax.lax.bitcast_convert_type(largest, jnp.uint32)
-  exponent = bits & np.uint32(255 << 23)
-  inverse = jnp.maximum(np.uint32(254 << 23) - exponent, np.uint32(1 << 23))
-  inverse = jax.lax.bitcast_convert_type(inverse, jnp.float32)
-  total = jnp.abs(flushed(x)) * inverse
-  while total.shape[-1] > 1:
-    odd = total.shape[-1] % 2
-    total = jnp.pad(total, ((0, 0),) * (total.ndim - 1) + ((0, odd),))
-    half = total.shape[-1] // 2
-    total = total[..., :half] + total[..., half:]
-  if last == width:
-    return total / width / inverse
-  row = jax.lax.broadcasted_iota(jnp.int32, total.shape, 0)
-  return total / jnp.where(row == total.shape[0] - 1, last, width) / inverse
+  bits = jnp.max(bits, axis=-1, keepdims=True)
+  largest = jnp.minimum(bits >> 1, np.float32(np.inf).view(np.uint32))
+  return jax.lax.bitcast_convert_type(largest, jnp.float32), bits & 1 > 0
 
 
 def flushed(x: jax.Array) -> jax.Array:
@@ -421,6 +475,7 @@ CODERS: Mapping[str, Callable[[CodecConfig], Coder]] = {
   "int4": functools.partial(_scaled, _integers(4)),
   "e3m0": functools.partial(_scaled, _powers(4)),
   "int2": functools.partial(_scaled, _odd_integers()),
-  "sign1": functools.partial(_scaled, _signs(), mean=True),
+  "asym2": _two_bits,
+  "sign1": functools.partial(_scaled, _signs()),
   "topk": topk,
 }

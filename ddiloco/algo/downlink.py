@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 import jax
 
-from ddiloco.algo import codecs, compiling
+from ddiloco.algo import codecs, compiling, payload_bytes
 from ddiloco.algo.block_rows import BlockRows
 from ddiloco.algo.codecs import Codec, Payload, Residual
 from ddiloco.algo.coders import Array, flushed
@@ -75,9 +75,9 @@ class Downlink:
     self.codec = codec
     self._shapes = [layout.shapes(p) for p in range(layout.num_fragments)]
 
-  def payload_bytes(self, p: int) -> int:
-    """Size of an encoded step of fragment p."""
-    return codecs.num_bytes(self.codec.payload_spec(self._shapes[p]))
+  def payload_bytes(self, p: int, data: bytes = b"") -> int:
+    """Size of the step of fragment p that `data` begins with; else the most."""
+    return payload_bytes.measure(self.codec, self._shapes[p], data)
 
   def count_cheap_steps(self, p: int) -> int:
     """How many steps of fragment p are no larger than a version in full."""
@@ -86,7 +86,7 @@ class Downlink:
 
   def unpack(self, p: int, payload: bytes) -> Payload:
     """The arrays of an encoded step; `ValueError` if it is none."""
-    return codecs.unpack(self.codec.payload_spec(self._shapes[p]), payload)
+    return payload_bytes.unpack(self.codec, self._shapes[p], payload)
 
   def add(self, p: int, params: bytes, payload: bytes) -> bytes:
     """The version after a step; `ValueError` if that does not fit."""

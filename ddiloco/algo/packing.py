@@ -29,7 +29,7 @@ Index = tuple[slice, ...]
 Shardings = tuple[Sharding, ...]
 
 # These encode and decode a zero as a zero, whatever else its block holds.
-_CODECS = "f32", "bf16", "int8", "int4", "e3m0"
+_CODECS = "f32", "bf16", "int8", "int4", "e3m0", "asym2"
 _ROOM = 2  # Larger chunks than the syncer's shorten a loop's pause.
 
 

@@ -27,8 +27,8 @@ type Fragment = Any
 class Downlink(Protocol):
   """Adds encoded outer steps to parameters in host memory."""
 
-  def payload_bytes(self, p: int) -> int:
-    """Returns the size of an encoded step of fragment p."""
+  def payload_bytes(self, p: int, data: bytes = b"") -> int:
+    """Returns the size of the step that `data` begins with, or the largest."""
 
   def count_cheap_steps(self, p: int) -> int:
     """Returns how many steps are no larger than a version in full."""

@@ -351,7 +351,7 @@ def open_step(
   if ref.step is None or downlink is None:
     raise ValueError(f"the run has no encoded {what}")
   data = verify_part(data, ref.step, what)
-  size = downlink.payload_bytes(p)
+  size = downlink.payload_bytes(p, data)
   try:
     link = messages.decode(messages.StepLink, data[size:])
   except wire.WireError as error:

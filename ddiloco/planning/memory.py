@@ -151,8 +151,8 @@ def count_resident(config: Config, shapes: Shapes, hosts: int) -> Resident:
 
 def _count_round_steps(config: Config, layout: Layout) -> int:
   """The most global steps that one round may span."""
-  up, _ = loading.traffic_bytes(config, layout)
-  rules = make_rules(config, run_id="", layout="", answer_bytes=tuple(up))
+  up = loading.answer_bytes(layout, loading.make_codec(config))
+  rules = make_rules(config, run_id="", layout="", answer_bytes=up)
   return max(
     rounds.list_possible_rounds(t, rules)[-1] - t + 1
     for t in rules.schedule.ahead(0)

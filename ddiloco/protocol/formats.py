@@ -25,7 +25,8 @@ Sizes are checked against these limits before anything is decoded:
 - the record of an update, or of a learner in a snapshot: 1 MiB.
 - any other record: 64 MiB.
 - an update's outer gradients: 16 GiB; the size must be exactly that of the
-  round's encoded fragments, with or without their gradient sizes.
+  round's stored payloads (see `algo.payload_bytes`), with or without their
+  gradient sizes.
 """
 
 import functools

@@ -102,7 +102,8 @@ class AnswerHeader(Frozen):
   # The factor by which a simulated fault has multiplied it, for replays.
   fault_permille: int | UnsetType = UNSET
   timing: Timing | UnsetType = UNSET
-  # The length of the gradient sizes that follow the payloads, if any do.
+  # By how much the update exceeds `Rules.answer_bytes`: the length of any
+  # gradient sizes, less what two bits save after the codec's warm-up.
   sizes_bytes: int | UnsetType = UNSET
 
 

@@ -36,7 +36,7 @@ class Intake(NamedTuple):
 class NullDownlink:
   """Stands in for `Downlink`: a step fits one version alone."""
 
-  def payload_bytes(self, p: int) -> int:
+  def payload_bytes(self, p: int, data: bytes = b"") -> int:
     """See `Downlink`."""
     return STEP_BYTES
 

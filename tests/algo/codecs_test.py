@@ -11,12 +11,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from jax.sharding import AxisType, NamedSharding, PartitionSpec
 
-from ddiloco.algo import codecs
+from ddiloco.algo import codecs, payload_bytes
 from ddiloco.config.codecs import NAMES
 from tests.algo.arrays import bits, draw, make_codec, norms_of
 
 _TINY = float(np.finfo(np.float32).tiny)
-_TOPS = {"int8": 127, "int4": 7, "e3m0": 64, "int2": 3, "sign1": 1}
+_TOPS = {"int8": 127, "int4": 7, "e3m0": 64, "asym2": 5, "int2": 3, "sign1": 1}
+_FITTED = "asym2", "int2", "sign1"
 # The same for all, so that each codec is compiled once: in blocks of 64, one
 # of them with a rest.
 _SHAPES = ((130,), (), (3, 5), (0,))
@@ -58,15 +59,18 @@ def _bound_of_block(name, size, width):
     kept = max(1, round(width / 32))
     least = np.sort(size)[::-1][:kept][-1]
     return np.where(size > least, size * 2**-8, size) + _TINY
-  step = (size.mean() if name == "sign1" else size.max()) / _TOPS[name]
+  if name == "sign1" and size.max() > 2.0**-119:
+    step = size.mean()
+    return (1 + 2**-7) * (abs(size - step) + step * 2**-8)
+  if name in _FITTED:
+    return np.full(size.shape, max(np.linalg.norm(size), 2.0**-119))
+  step = size.max() / _TOPS[name]
   if step <= 1.01 * _TINY:
     return np.full(size.shape, 2.0**-119)
   return (1 + 2**-7) * {
     "int8": np.full(size.shape, step / 2),
     "int4": np.full(size.shape, step / 2),
     "e3m0": np.maximum(size / 3, step / 2),
-    "int2": np.full(size.shape, step),
-    "sign1": abs(size - step) + step * 2**-8,
   }[name]
 
 
@@ -172,6 +176,9 @@ def test_bits_per_value():
     name: 8 * codecs.num_bytes(make_codec(name).payload_spec(shapes)) / values
     for name in NAMES
   }
+  assert bits.pop("asym2") == 4.25  # during its warm-up
+  stored = payload_bytes.count_usual(make_codec("asym2"), shapes)
+  assert stored == 1 + 2.25 * values / 8
   assert bits == {
     "f32": 32,
     "bf16": 16,

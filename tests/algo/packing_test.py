@@ -49,7 +49,9 @@ def test_jax_packs_like_numpy_also_with_several_types():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["f32", "bf16", "int8", "int4", "e3m0"])
+@pytest.mark.parametrize(
+  "name", ["f32", "bf16", "int8", "int4", "e3m0", "asym2"]
+)
 def test_the_codes_of_the_chunks_are_those_of_the_pieces(name):
   (packed, tensors), codec = make(), make_codec(name)
   assert packing.is_possible(Config().with_keys("codec", up=name, down=name))

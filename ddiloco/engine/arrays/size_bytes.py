@@ -6,19 +6,19 @@ either all their vectors or none.
 """
 
 import functools
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import jax
 import numpy as np
 
-from ddiloco.algo import codecs, importance
+from ddiloco.algo import codecs, importance, payload_bytes
 from ddiloco.algo.codecs import Codec, Payload, Shapes
 from ddiloco.algo.importance import Sizes
 from ddiloco.config import Config
 
 
 class LengthError(ValueError):
-  """An update has neither of the lengths that its fragments allow."""
+  """An update has none of the lengths that its fragments allow."""
 
 
 def are_sent(config: Config) -> bool:
@@ -47,14 +47,25 @@ def make_unknown(shapes: Shapes) -> np.ndarray:
   return join([importance.make_unknown(shape) for shape in shapes])
 
 
+def pack_update(
+  codec: Codec, payloads: Iterable[Payload], sizes: object
+) -> bytes:
+  """Returns the bytes of an update's payloads and gradient sizes."""
+  arrays = [payload_bytes.arrange(codec, x) for x in payloads]
+  return codecs.to_bytes((arrays, sizes))
+
+
 def unpack_update(
   codec: Codec, due: Sequence[Shapes], data: bytes
 ) -> list[tuple[Payload, tuple[Sizes, ...]]]:
   """Returns each fragment's payload, and its sizes if the update has any."""
-  payloads = list(map(codec.payload_spec, due))
-  has_sizes = len(data) > codecs.num_bytes(payloads)
-  sizes = [_list_specs(shapes) if has_sizes else () for shapes in due]
+  rest, payloads = memoryview(data), []
   try:
-    return list(zip(*codecs.unpack((payloads, sizes), data), strict=True))
+    for shapes in due:
+      size = payload_bytes.measure(codec, shapes, rest)
+      payloads.append(payload_bytes.unpack(codec, shapes, rest[:size]))
+      rest = rest[size:]
+    sizes = [_list_specs(shapes) if rest else () for shapes in due]
+    return list(zip(payloads, codecs.unpack(sizes, rest), strict=True))
   except ValueError as error:
     raise LengthError(str(error)) from error

@@ -35,7 +35,7 @@ from ddiloco.engine.learner.trainer import (
   place,
   prepare_origin,
 )
-from ddiloco.engine.loading import Model
+from ddiloco.engine.loading import Model, make_words
 from ddiloco.engine.plugins import merges
 from ddiloco.protocol import backlog
 from ddiloco.protocol.blockages import Cause
@@ -196,8 +196,7 @@ class UpdateEncoder:
     encode = kernels.encoder(
       self._codec, where, kept, readable(where[0]), with_error=True
     )
-    seed = self._config.seed
-    words = codecs.rounding_words(seed, self._learner, t, attempt, p)
+    words = make_words(self._config, self._codec, self._learner, t, attempt, p)
     payload, *rest = encode(fragment.residual, origin, trained, words)
     for key, part in zip(self._list_signatures(p), payload, strict=True):
       self._payload_shardings[key] = [x.sharding for x in part]
@@ -235,7 +234,8 @@ class UpdateEncoder:
   def serialize(self, encoded: Encoded) -> bytes:
     """Returns the bytes of an update's payloads and gradient sizes."""
     payloads = self._unpack(encoded).payloads
-    return codecs.to_bytes(jax.device_get((payloads, encoded.sizes)))
+    payloads, sizes = jax.device_get((payloads, encoded.sizes))
+    return size_bytes.pack_update(self._codec, payloads.values(), sizes)
 
   def _unpack(self, encoded: Encoded) -> Encoded:
     """Returns an update with a part for each piece in its payloads."""

@@ -134,7 +134,8 @@ class FragmentReader:
       if parts is None or parts[1:] != (p, "step"):
         continue
       item = yield from jobs.get(name)
-      data = item.value[downlink.payload_bytes(p) :] if item else b""
+      value = item.value if item else b""
+      data = value[downlink.payload_bytes(p, value) :]
       with contextlib.suppress(wire.WireError):
         link = messages.decode(StepLink, data)
         if (link.run_id, link.fragment) == (self._first.run_id, p):
