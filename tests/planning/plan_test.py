@@ -323,6 +323,14 @@ def test_a_lengthened_interval_does_not_displace_the_suggestions():
 
 
 @pytest.mark.slow
+def test_a_plan_keeps_codecs_that_send_less():
+  config = large(codec={"up": "sign1", "down": "asym2"})
+  assumed = Assumptions(wan_gbps=2)
+  made = planner.make_plan(config, TWO_KINDS, assumed, compiling=False)
+  assert not {"codec.up", "codec.down"} & made.overrides.keys()
+
+
+@pytest.mark.slow
 def test_no_step_is_shorter_than_its_launch():
   made = plan_first_run(mfu=0.4)  # Its operations would take microseconds.
   assert [island["step_s"] for island in made.islands] == [0.01, 0.01]
