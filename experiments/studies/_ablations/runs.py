@@ -32,6 +32,11 @@ _CLOSE_AT_ONCE = {
 }
 _BY_TENSOR = {"sync.fragmentation": "tensor", "sync.num_fragments": 12}
 _RDA_EMBEDDING = {"merge.embedding_rule": "rda"}
+_SLOW_LINK = {
+  "codec.up": "sign1",
+  "codec.down": "asym2",
+  "sync.interval_steps": 96,
+}
 _TOP_K = {
   "codec.up": "topk",
   "codec.block_size": 4096,
@@ -129,6 +134,7 @@ def list_runs(methods: Methods) -> Runs:
     "base": methods.paper,
     "DP": methods.data_parallel,
     **_list_our_methods(methods),
+    **_list_codecs(methods.defaults),
     **_list_failures_and_quorums(methods),
     **_list_merges(methods),
     **_list_sizes(methods),
@@ -163,6 +169,19 @@ def _list_our_methods(methods: Methods) -> Runs:
       | {INNER_RATE: share * dp_rate}
       for count, share in _RATE_SHARES.items()
     },
+  }
+
+
+def _list_codecs(defaults: Keys) -> Runs:
+  both_ways = {
+    f"defaults, {name}": defaults | {"codec.up": name, "codec.down": name}
+    for name in ("asym2", "int2", "sign1")
+  }
+  return {
+    "defaults, f32": defaults | {"codec.up": "f32", "codec.down": "none"},
+    **both_ways,
+    "defaults, topk": defaults | _TOP_K,
+    "defaults, slow link": defaults | _SLOW_LINK,
   }
 
 
