@@ -34,9 +34,11 @@ name says:
 - Fine-tuning is the same data-parallel run for both models, on 100,000 tokens
   of sentences to complete. Those rows of the tables describe that run.
 - Top-k keeps one value in 32. Unlike the runs with 1 to 4 bits, it has error
-  feedback. These runs have no failures, although those of Table 10 do.
+  feedback. These runs have no failures, although those of Table 10 do. The
+  published "2 bits" took its scales from each block's largest value.
 - "defaults" has the adaptive step, the warm-up of H, kept steps and int4 both
-  ways.
+  ways. A codec's name replaces int4, and top-k does so only for the updates.
+  "slow link" has `sign1` for the updates, `asym2` for the steps and H = 96.
 - "Muon" is the inner optimizer, with the rate and the momentum that suit the
   data-parallel run.
 - "DP, 4 of 8 machines" takes the same steps with half of the batch.
@@ -53,7 +55,8 @@ deviation of 0.5%, so one seed says little about an effect below 1%.
 The eight runs that take over ten minutes each are published with three seeds,
 although the command makes six. The runs of the defaults, the short runs and the
 smaller jobs have seeds 52 to 54, because the adaptive step and the warm-up were
-tuned on 50 and 51. A first trial of the warm-up also used seed 52. A new run
+tuned on 50 and 51. A first trial of the warm-up also used seed 52, and short
+trials of `asym2` used seed 53. The other codecs have only seed 52. A new run
 divides a large batch into microbatches, which changes its loss by rounding.
 
 For one ablation, add `--seeds=1 --only=run=base --only='run=4 bits'`.
