@@ -36,7 +36,7 @@ class Settings(NamedTuple):
   momentum: float = 0.5  # mu
   rda: bool = True  # False: average all tensors, as embeddings are.
   spectral: bool = True
-  int4: bool = True  # for the outer steps
+  int4: bool = True  # Outer steps are quantized, at first to four bits.
   embeddings: str = "embed"  # a pattern of their paths
 
 
@@ -51,11 +51,12 @@ class Update(NamedTuple):
 
 
 class Learner:
-  """Algorithm 1. A simulation sets these three attributes."""
+  """Algorithm 1. A simulation sets these four attributes."""
 
   name = 0
   interval = 24  # H
   bf16 = False  # The paper rounds its updates to bfloat16.
+  two_bits = False  # True after the codec's warm-up
 
   def __init__(
     self, inner: InnerStep, state: Tensors, fragments: Fragments, int4: bool
@@ -77,7 +78,7 @@ class Learner:
     """Returns the outer gradient Delta = Theta - theta of fragment p."""
     gradient = {k: self.anchor[k] - self.params[k] for k in self.fragments[p]}
     if self.int4:
-      gradient = {k: round_to_int4(x) for k, x in gradient.items()}
+      gradient = {k: quantize(x, self.two_bits) for k, x in gradient.items()}
     elif self.bf16:
       gradient = {k: round_to_bf16(x) for k, x in gradient.items()}
     sizes = {}
@@ -92,7 +93,7 @@ class Learner:
     """Takes a new version, in which its own update may have been `merged`.
 
     The paper overwrites the fragment. A learner that `keeps` its work adds
-    whatever the version lacks: later steps, and what int4 has rounded away.
+    whatever the version lacks: later steps, and what was rounded away.
     """
     for k in self.fragments[p]:
       work = self.params[k] - self.anchor[k] if keeps else np.float32(0)
@@ -110,6 +111,7 @@ class Syncer:
   """Algorithm 2. It has the global parameters and the outer optimizer."""
 
   tables = f"{_TABLES}|{_HEADS}"  # They get no spectral step.
+  two_bits = False  # True after the codec's warm-up
 
   def __init__(self, params: Tensors, settings: Settings) -> None:
     """Starts from version 0."""
@@ -127,7 +129,7 @@ class Syncer:
       step = -self.settings.outer_rate * self.find_step(k, updates, weights)
       if self.settings.int4:  # What is rounded away joins the next step.
         exact = step + self.residual[k]
-        step = round_to_int4(exact)
+        step = quantize(exact, self.two_bits)
         self.residual[k] = exact - step
       self.params[k] = self.params[k] + step
     return {k: self.params[k] for k in paths}
@@ -252,12 +254,20 @@ def round_to_bf16(tensor: np.ndarray) -> np.ndarray:
   return tensor.astype(jnp.bfloat16).astype(np.float32)
 
 
-def round_to_int4(tensor: np.ndarray) -> np.ndarray:
-  """Rounds each block of 64 values to 15 levels, with one bfloat16 scale."""
-  blocks = np.pad(tensor.ravel(), (0, -tensor.size % 64)).reshape(-1, 64)
-  scale = round_to_bf16(np.abs(blocks).max(1, keepdims=True) * (1 / 7))
-  codes = np.round(blocks * (1 / np.where(scale > 0, scale, 1))).clip(-7, 7)
-  return np.reshape((codes * scale).ravel()[: tensor.size], tensor.shape)
+def quantize(tensor: np.ndarray, two_bits: bool) -> np.ndarray:
+  """Rounds each block of 64 values to a few levels, with one bfloat16 scale."""
+  blocks = np.pad(tensor.ravel(), (0, -tensor.size % 64)).reshape(-1, 64).T
+  largest = np.abs(blocks).max(0)
+  if two_bits:  # asym2: The level -5 lies on the side of the largest value.
+    unit = np.where(blocks.min(0) == -largest, largest, -largest) / 6.875
+    bins = np.digitize(blocks / np.where(unit, unit, 1), [-3.5, -1, 1.5])
+    codes = np.array([-5, -2, 0, 3], np.float32)[bins]
+    # This scale has the least squared error.
+    scale = round_to_bf16((blocks * codes).sum(0) / (codes**2).sum(0).clip(1))
+  else:  # int4
+    scale = round_to_bf16(largest * (1 / 7))
+    codes = np.round(blocks * (1 / np.where(scale > 0, scale, 1))).clip(-7, 7)
+  return np.reshape((codes * scale).T.ravel()[: tensor.size], tensor.shape)
 
 
 def main() -> None:
@@ -279,6 +289,7 @@ def main() -> None:
   for m, learner in enumerate(learners):
     learner.name, learner.anchor, learner.params = m, dict(first), dict(first)
   for t in range(3001):
+    Learner.two_bits = Syncer.two_bits = t > 64 * Learner.interval
     away = [False, False, t % 3 > 0, t > 1000]
     working = [x for x in learners if not away[x.name]]
     for learner in working:

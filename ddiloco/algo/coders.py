@@ -18,6 +18,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.typing import ArrayLike
 
 from ddiloco.config import CodecConfig
 
@@ -116,6 +117,9 @@ class _Grid(NamedTuple):
   reach: float = 0
   # The scale's sign makes the largest value negative, where the top level is.
   is_lopsided: bool = False
+  # It has the integers up to `top` during a warm-up, and no fitted scale then.
+  # In place of a key, its coder takes whether the warm-up lasts.
+  warms_up: bool = False
 
 
 def _integers(bits: int) -> _Grid:
@@ -179,10 +183,12 @@ def _lopsided() -> _Grid:
   """
 
   def to_codes(y: jax.Array, u: jax.Array | None) -> jax.Array:
-    below = jnp.where(y < -3.5, -5, -2)
-    return jnp.where(y < -1, below, jnp.where(y > 1.5, 3, 0))
+    below = jnp.where(y < -3.5, -5.0, -2.0)
+    return jnp.where(y < -1, below, jnp.where(y > 1.5, 3.0, 0.0))
 
-  return _Grid(4, 5, to_codes, lambda x: x, reach=6.875, is_lopsided=True)
+  return _integers(4)._replace(
+    to_codes=to_codes, reach=6.875, is_lopsided=True, warms_up=True
+  )
 
 
 def _signs() -> _Grid:
@@ -238,24 +244,6 @@ def _scaled(grid: _Grid, options: CodecConfig) -> Coder:
   return Coder(encode, values, spec, lengths)
 
 
-def _two_bits(options: CodecConfig) -> Coder:
-  """The coder of asym2, which is int4 during its warm-up.
-
-  In place of a key, `encode` takes whether the warm-up lasts. It computes both
-  encodings, because a branch would make the host wait for a GPU.
-  """
-  wide, narrow = _scaled(_integers(4), options), _scaled(_lopsided(), options)
-
-  def encode(x: jax.Array, is_warmup: jax.Array | None) -> Part:
-    part = narrow.encode(x, None)
-    if is_warmup is None:
-      return part
-    choose = functools.partial(jnp.where, is_warmup)
-    return tuple(map(choose, wide.encode(x, None), part, strict=True))
-
-  return wide._replace(encode=encode)
-
-
 def _quantize(
   grid: _Grid, x: jax.Array, key: jax.Array | None, mantissa: int, last: int
 ) -> tuple[jax.Array, jax.Array]:
@@ -272,13 +260,21 @@ def _quantize(
     # than half a step either way, and the steps are finer.
     return jnp.minimum(jax.lax.reduce_precision(scale, 8, mantissa), cap)
 
+  def choose(wide: ArrayLike, narrow: ArrayLike) -> ArrayLike:
+    # A branch would make the host wait for a GPU.
+    return narrow if is_warmup is None else jnp.where(is_warmup, wide, narrow)
+
+  is_warmup, key = (key, None) if grid.warms_up else (None, key)
   largest, is_negative = _find_largest(x)
-  sign = jnp.where(is_negative, 1.0, -1.0) if grid.is_lopsided else 1.0
+  sign = 1.0
+  if grid.is_lopsided:
+    sign = choose(1.0, jnp.where(is_negative, 1.0, -1.0))
   is_fitted = grid.reach > 0 and key is None
-  scale = largest * np.float32(1 / (grid.reach if is_fitted else grid.top))
+  reach = grid.reach if is_fitted else grid.top
+  scale = largest * choose(np.float32(1 / grid.top), np.float32(1 / reach))
   usable = (scale >= F32_TINY) & (largest <= F32_MAX)
-  if not is_fitted:
-    scale = round_scale(scale)
+  rounded = round_scale(scale)
+  scale = choose(rounded, scale) if is_fitted else rounded
   # A subnormal value is 0 here whether or not the processor flushes it.
   normal = (jnp.abs(x) >= F32_TINY) & (jnp.abs(x) <= F32_MAX)
   # Nor may the reciprocal of a scale be subnormal.
@@ -286,11 +282,13 @@ def _quantize(
   inverse = jnp.where(usable, sign / (scale * unit), 0.0)
   y = flushed((jnp.where(normal, x, 0.0) * unit) * inverse)
   codes = grid.to_codes(y, None if key is None else _uniform(key, x.shape))
+  if grid.warms_up:
+    codes = choose(_integers(grid.bits).to_codes(y, None), codes)
   codes = _pack(jnp.where(usable, codes, 0).astype(jnp.int32), grid.bits)
   if is_fitted:
     # Without the barrier, XLA's CPU compiler stores a code in 32 bits.
     codes = jax.lax.optimization_barrier(codes)
-    scale = scale * _fit(grid, y, codes, last)[..., None]
+    scale = scale * choose(1.0, _fit(grid, y, codes, last)[..., None])
     usable &= scale >= F32_TINY
     scale = round_scale(scale)
   scale = jnp.where(usable, sign * scale, 0.0)
@@ -475,7 +473,7 @@ CODERS: Mapping[str, Callable[[CodecConfig], Coder]] = {
   "int4": functools.partial(_scaled, _integers(4)),
   "e3m0": functools.partial(_scaled, _powers(4)),
   "int2": functools.partial(_scaled, _odd_integers()),
-  "asym2": _two_bits,
+  "asym2": functools.partial(_scaled, _lopsided()),
   "sign1": functools.partial(_scaled, _signs()),
   "topk": topk,
 }

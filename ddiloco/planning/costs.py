@@ -5,10 +5,10 @@ the exchange's size, the restore points, and the held-out evaluations. The price
 of accelerators, of the syncer's machine and of live objects is left out.
 
 The warm-up of H adds to the traffic and the costs once. Each of its stages is
-the same run with shorter global steps. A stage is left out if its rounds would
-need a throttle, or leave too little of a link idle. The learners' pauses to
-encode and apply fragments may prevent further stages, which the plan cannot
-know.
+the same run with shorter global steps, and with the four bits that asym2 takes
+at first. A stage is left out if its rounds would need a throttle, or leave too
+little of a link idle. The learners' pauses to encode and apply fragments may
+prevent further stages, which the plan cannot know.
 
 The default prices were read on 2026-12-26 from undated copies of Google's
 pricing examples and its page on soft delete, so check them before you set a
@@ -327,6 +327,7 @@ def predict_warmup(
   """Returns what the warm-up adds; None if the run will not lower its H."""
   if not setting.config.sync.warmup_steps or len(setting.islands) < 2:
     return None
+  setting = _widen_codecs(setting)
   if not (spans_s := _list_stages(setting)):
     return None
   first, sizes = setting.config.sync.interval_steps, Run(setting).sizes
@@ -342,6 +343,17 @@ def predict_warmup(
   return Extra(
     min(spans_s), merges, round(merges * moved), round(requests), usd
   )
+
+
+def _widen_codecs(setting: Setting) -> Setting:
+  """Returns the setting with the codecs of the run's first merges."""
+  codec = setting.config.codec
+  if not codec.warmup_merges:
+    return setting
+  wide = {codecs.TWO_BITS: "int4"}
+  up, down = (wide.get(x, x) for x in (codec.up, codec.down))
+  config = setting.config.with_keys("codec", up=up, down=down)
+  return dataclasses.replace(setting, config=config)
 
 
 def _list_stages(setting: Setting) -> dict[int, float]:

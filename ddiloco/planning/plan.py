@@ -178,8 +178,9 @@ class Setting:
         rounds.append(predictor.predict(*sizes, state, wall_s))
       return rounds
 
+    largest = loading.answer_bytes(layout, loading.make_codec(config))
     return rounds_lib.predict_rounds(
-      config, up, self.step_s, predict, self.warmup_interval
+      config, largest, self.step_s, predict, self.warmup_interval
     )
 
   @functools.cached_property

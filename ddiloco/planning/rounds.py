@@ -293,7 +293,7 @@ def predict_rounds(
 
   Args:
     config: The run's config.
-    update_bytes: The encoded size of each fragment.
+    update_bytes: The largest encoded size of each fragment.
     step_s: An inner step of the fastest island.
     predict: Gives the rounds that merge these groups of fragments.
     warmup_interval: The H of a warm-up. `step_s` is then a global step's time.

@@ -41,7 +41,7 @@ class NullDownlink:
     return STEP_BYTES
 
   def count_cheap_steps(self, p: int) -> int:
-    """As many as with the default codec, int4 with its scales."""
+    """As many as with the largest steps of the default codec."""
     return 7
 
   def add(self, p: int, params: bytes, payload: bytes) -> bytes:

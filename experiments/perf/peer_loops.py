@@ -130,7 +130,7 @@ def _ddiloco_torch(learner: int, *where: str) -> None:
 
 
 def ddiloco(learner: int, endpoint: str, bucket: str, workdir: str) -> None:
-  """Ours, int4 both ways."""
+  """Ours, which has four bits both ways in a run as short as these."""
   import jax
 
   params, step = _jax_model()

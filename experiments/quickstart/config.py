@@ -2,8 +2,8 @@
 
 The model is a decoder of 0.26 M parameters. It trains on the State of the Union
 addresses, of which the last 20 are held out. Each of its 24 fragments is merged
-every 24 steps, with an overlap of 2 steps, int4 in both directions and the
-adaptive outer step.
+every 24 steps, with an overlap of 2 steps, the default codec in both directions
+and the adaptive outer step.
 
   ddiloco local --config=quickstart --workdir=runs/quickstart
 

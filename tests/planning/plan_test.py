@@ -319,7 +319,7 @@ def test_a_lengthened_interval_does_not_displace_the_suggestions():
   )
   assert asked.rounds_per_step < suggested.rounds_per_step == 1
   assert asked.merged_share > suggested.merged_share + 0.05
-  assert made.overrides["codec.up"] == "int4"
+  assert made.overrides["codec.up"] == "asym2"
 
 
 @pytest.mark.slow

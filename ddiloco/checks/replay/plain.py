@@ -28,6 +28,7 @@ from ddiloco.checks.replay import history as history_lib
 from ddiloco.checks.replay import script
 from ddiloco.config import Config, ConfigError, algorithms, derived
 from ddiloco.config import sources as sources_lib
+from ddiloco.config.codecs import TWO_BITS
 from ddiloco.config.faults import Fault
 from ddiloco.config.sources import Source
 from ddiloco.engine import loading
@@ -144,10 +145,11 @@ def _fill(like: object, tensors: Tensors) -> Any:
   return jax.tree.unflatten(jax.tree.structure(like), leaves)
 
 
+_QUANTIZED = TWO_BITS, "int4"
 # The values that the plain file has. A key without effect may have any.
 _FOLLOWED = {
-  "codec.up": ("int4", "bf16", "f32"),
-  "codec.down": ("int4", "f32", "none"),
+  "codec.up": (*_QUANTIZED, "bf16", "f32"),
+  "codec.down": (*_QUANTIZED, "f32", "none"),
   "codec.block_size": (64,),
   "codec.scale": ("bf16",),
   "codec.rounding": ("nearest",),
@@ -194,7 +196,7 @@ def _list_unfollowed(config: Config) -> Iterator[str]:
   followed: dict[str, tuple[object, ...]] = dict(_FOLLOWED)
   if config.codec.up != "f32" and not derived.is_kept(config):
     followed["codec.error_feedback"] = (False,)
-  if config.codec.down == "int4":
+  if config.codec.down in _QUANTIZED:
     followed["codec.down_error_feedback"] = (True,)
   fixed = algorithms.ALGORITHMS[config.algorithm].fixed
   values = derived.list_in_effect(config) | dict(fixed)
@@ -237,7 +239,7 @@ def list_for_syncer(config: Config) -> dict[str, Any]:
     "momentum": config.outer.momentum,
     "rda": config.merge.rule == "rda",
     "spectral": config.outer.spectral,
-    "int4": config.codec.down == "int4",
+    "int4": config.codec.down in _QUANTIZED,
     "embeddings": config.merge.embedding_pattern,
   }
 
@@ -247,6 +249,12 @@ def configure(names: Mapping[str, Any], config: Config) -> None:
   learner, is_bf16 = names["Learner"], config.codec.up == "bf16"
   if is_bf16 and not hasattr(learner, "bf16"):
     raise _make_refusal("codec.up = 'bf16', because its Learner has no bf16")
+  has_two_bits = TWO_BITS in (config.codec.up, config.codec.down)
+  if has_two_bits and not hasattr(learner, "two_bits"):
+    raise _make_refusal(
+      f"the codec {TWO_BITS}, because its Learner has no two_bits (it has "
+      "codec.up = codec.down = 'int4')"
+    )
   for name, default, key, value in (
     ("interval", 24, "sync.interval_steps", config.sync.interval_steps),
     ("bf16", False, "codec.up", is_bf16),
@@ -311,6 +319,7 @@ class Learner(Protocol):
   name: int
   state: Tensors
   params: Tensors
+  two_bits: bool
 
   def step(self, batch: object, tokens: int) -> None:
     """Takes an inner step."""
@@ -391,12 +400,17 @@ class Training:
   def send(self, learner: Learner, key: UpdateId) -> Update:
     """Returns a learner's new update."""
     learner.state |= self._load(key[2]).name_squares(learner.state)
+    learner.two_bits = self._has_two_bits(self._config.codec.up, key[0])
     return copy.deepcopy(learner.send(key[1]))
 
   def merge(self, t: int, p: int, updates: Sequence[Update]) -> Tensors:
     """Returns version t of fragment p."""
+    self.syncer.two_bits = self._has_two_bits(self._config.codec.down, t)
     version: Tensors = self.syncer.merge(self.fragments[p], updates)
     return version
+
+  def _has_two_bits(self, codec: str, t: int) -> bool:
+    return codec == TWO_BITS and not loading.is_in_codec_warmup(self._config, t)
 
   def follow(self, history: history_lib.History) -> Iterator[dict[str, Any]]:
     """Trains to the run's end, and yields the lines of its evaluations."""
@@ -466,9 +480,9 @@ class Training:
       yield True
     inner = self._load(m)
     state = self._states[source] if source else inner.first_state
-    is_int4 = self._config.codec.up == "int4"
+    is_quantized = self._config.codec.up in _QUANTIZED
     learner: Learner = self._names["Learner"](
-      inner, copy.deepcopy(state), self.fragments, is_int4
+      inner, copy.deepcopy(state), self.fragments, is_quantized
     )
     learner.name = m
     frozen = self._first.keys() - set().union(*self.fragments)

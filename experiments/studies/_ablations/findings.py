@@ -42,7 +42,7 @@ EFFECTS = (
   contrast("ddiloco", "top-k", "base", HIGHER, _OURS("higher")),
   contrast("ddiloco", "defaults", "base", LOWER, _OURS("lower")),
   _bound("defaults", "DP", 0.7),
-  _bound("defaults, asym2", "defaults", 0.2),
+  _bound("defaults", "defaults, int4", 0.2),
   _bound("defaults, slow link", "defaults", 2),
   contrast("ddiloco", "DP, Muon", "DP", LOWER, _OURS("lower")),
   contrast("ddiloco", "defaults, Muon", "defaults", LOWER, _OURS("lower")),

@@ -175,12 +175,12 @@ def _list_our_methods(methods: Methods) -> Runs:
 def _list_codecs(defaults: Keys) -> Runs:
   both_ways = {
     f"defaults, {name}": defaults | {"codec.up": name, "codec.down": name}
-    for name in ("asym2", "int2", "sign1")
+    for name in ("int4", "int2", "sign1")
   }
   return {
     "defaults, f32": defaults | {"codec.up": "f32", "codec.down": "none"},
     **both_ways,
-    "defaults, topk": defaults | _TOP_K,
+    "defaults, topk": defaults | _TOP_K | {"codec.down": "int4"},
     "defaults, slow link": defaults | _SLOW_LINK,
   }
 

@@ -25,6 +25,7 @@ from ddiloco.algo import persistence
 from ddiloco.checks.replay import history as history_lib
 from ddiloco.checks.replay import plain
 from ddiloco.config import Config, ConfigError, faults, from_dict
+from ddiloco.engine import loading
 from ddiloco.engine.syncer.arrays import SyncerArrays
 from ddiloco.engine.syncer.merging import FragmentRound
 from ddiloco.live.run import workdir as workdir_lib
@@ -58,6 +59,7 @@ def make_config(**keys):
       "model.hidden": 96,
       "data.path": processes.text(),
       "data.sequence_length": 16,
+      "codec.warmup_merges": 3,
       "learners.slowdown": (1.0, 1.3, 2.1),
       "learners.batch_size": (2, 4, 2),
       "stop.tokens": 12_000,
@@ -185,7 +187,8 @@ def test_every_round_agrees_with_the_engine(engine):
   config, logs = engine.config, engine.history.lives
   assert config.outer.name == "adaptive"
   assert config.outer.spectral and config.outer.momentum > 0
-  assert config.codec.up == config.codec.down == "int4"
+  assert config.codec.up == config.codec.down == "asym2"
+  assert not loading.is_in_codec_warmup(config, len(engine.versions) * 3 // 4)
   assert [x.header.donor is not None for x in logs if x.learner == 1] == [0, 1]
   bound = Bound(FILE, engine)
   *_, last = bound.follow(engine.history)
@@ -259,6 +262,7 @@ def test_the_papers_settings_agree_with_the_engine(tmp_path):
     ("self.steps[p] -= merged.steps", "pass", "update"),
     ("return gradient + mu * self", "return self", "version"),
     ("exact = step + self.residual[k]", "exact = step", "version"),
+    ("[-5, -2, 0, 3]", "[-5, -2, 0, 2]", "update"),
     ("weight**0.5 * (x.gradient", "weight * (x.gradient", "persistence"),
     ("/ 2, new\n", "/ 2, old | new\n", "persistence"),  # of absent learners
   ],
@@ -279,7 +283,7 @@ def test_the_file_is_short_and_imports_nothing_of_the_project():
   assert not [
     x for x in map(ast.unparse, nodes) if "ddiloco" in x or "from ." in x
   ]
-  assert text.count("\n") < 300
+  assert text.count("\n") < 320
 
 
 @pytest.mark.slow
@@ -376,6 +380,10 @@ def test_an_edit_takes_effect_or_is_reported(tmp_path, caplog):
   assert "Settings.outer_rate has no effect" in caplog.text
   with pytest.raises(ConfigError, match="Learner has no bf16"):  # as in 0.6.0
     load(write_copy(tmp_path, ("bf16 = False", "")), "codec.up=bf16")
+  two_bits = "bfloat16.\n  two_bits = False", "bfloat16."
+  with pytest.raises(ConfigError, match="Learner has no two_bits"):  # 0.10.0
+    load(write_copy(tmp_path, two_bits))
+  assert load(tmp_path / "mine.py", "codec.up=int4", "codec.down=int4") == {}
 
 
 @pytest.mark.slow
