@@ -7,7 +7,7 @@ the settings by which two runs differ, for pages that compare them.
 
 from typing import Any
 
-from ddiloco.config import algorithms, keys
+from ddiloco.config import algorithms, codecs, keys
 from ddiloco.config.schema import Config, flatten, learner_value, list_meshes
 
 BATCH = "global batch"  # in sequences
@@ -82,6 +82,14 @@ def is_kept(config: Config) -> bool:
     # What the codec leaves out stays in the parameters, and is sent later.
     and (codec.error_feedback or codec.up == "f32")
   )
+
+
+def widen_codecs(config: Config) -> Config:
+  """Returns the config with the codecs of the run's first merges."""
+  codec = config.codec
+  wide = {codecs.TWO_BITS: "int4"} if codec.warmup_merges else {}
+  up, down = (wide.get(x, x) for x in (codec.up, codec.down))
+  return config.with_keys("codec", up=up, down=down)
 
 
 def adopt_progress(config: Config, stored: bool | None) -> Config:

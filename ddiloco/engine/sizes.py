@@ -1,6 +1,7 @@
 """The sizes of a run's objects, computed from shapes without allocating them.
 
-The simulator and the planner both count bytes with these numbers.
+The simulator and the planner both count bytes with these numbers. Updates and
+steps have their sizes after the codec's warm-up.
 """
 
 import dataclasses

@@ -110,6 +110,8 @@ def describe_price(outlook: "Outlook", days: float) -> str:
   text = f"${paid.total_usd:,.0f} a day"
   if days:
     once = outlook.warmup.usd if outlook.warmup else 0.0
+    if first := outlook.four_bits:
+      once += min(first.days, days) * (first.usd - paid.total_usd)
     text = f"${days * paid.total_usd + once:,.2f} for this run, or {text}"
   text += ". Most of it is in proportion to 1 / real H"
   if paid.soft_delete_usd:
@@ -345,17 +347,6 @@ def predict_warmup(
   )
 
 
-def _widen_codecs(setting: Setting) -> Setting:
-  """Returns the setting with the codecs of the run's first merges."""
-  codec = setting.config.codec
-  if not codec.warmup_merges:
-    return setting
-  wide = {codecs.TWO_BITS: "int4"}
-  up, down = (wide.get(x, x) for x in (codec.up, codec.down))
-  config = setting.config.with_keys("codec", up=up, down=down)
-  return dataclasses.replace(setting, config=config)
-
-
 def _list_stages(setting: Setting) -> dict[int, float]:
   """Returns the seconds that the run spends at each lowered H."""
   config, islands = setting.config, setting.islands
@@ -404,6 +395,27 @@ def _can_spare(setting: Setting, interval: int) -> bool:
   return needed_s <= interval * setting.step_s and not is_throttled
 
 
+def _widen_codecs(setting: Setting) -> Setting:
+  config = derived.widen_codecs(setting.config)
+  return dataclasses.replace(setting, config=config)
+
+
+@dataclasses.dataclass(frozen=True)
+class FourBits:
+  """The first part of a run, in which asym2 takes four bits."""
+
+  days: float
+  real_interval_steps: float
+  usd: float  # a day
+
+
+def _predict_four_bits(wide: Setting, prices: Prices) -> FourBits:
+  made = forecast.make_forecast(wide)
+  real = made.real_interval_steps
+  days = wide.config.codec.warmup_merges * real * wide.step_s / _DAY_S
+  return FourBits(days, real, per_day(wide, made, prices).total_usd)
+
+
 _PACE_MIN = 0.95  # rounds per step, below which the plan warns
 _MERGED_MIN = 0.8  # the same for the share of tokens that is merged
 
@@ -417,23 +429,27 @@ class Outlook:
   refusal: str = ""
   store: StoreSize | None = None
   warmup: Extra | None = None  # None: the run will not lower its H
+  four_bits: FourBits | None = None  # None: the codecs have no warm-up
 
 
 def make_outlook(setting: Setting, prices: Prices) -> Outlook:
   """The outlook of a setting."""
+  wide, four_bits = _widen_codecs(setting), None
   try:
     made = forecast.make_forecast(setting)
+    if wide.config != setting.config:
+      four_bits = _predict_four_bits(wide, prices)
   except ConfigError as error:
     return Outlook(None, None, str(error))
   paid = per_day(setting, made, prices)
   store = estimate_store(
     setting.config,
-    Run(setting).sizes,
+    Run(wide).sizes,
     len(setting.islands),
     len(setting.rounds),
   )
   warmup = predict_warmup(setting, made, prices)
-  return Outlook(made, paid, store=store, warmup=warmup)
+  return Outlook(made, paid, store=store, warmup=warmup, four_bits=four_bits)
 
 
 def outlook_warnings(outlook: Outlook, config: Config) -> Iterator[str]:
@@ -519,7 +535,16 @@ def _cells(outlook: Outlook) -> dict[str, str]:
     "a day: egress": _paid(size(paid.egress_bytes), paid.egress_usd),
     "a day: soft delete": _paid(size(paid.deleted_bytes), paid.soft_delete_usd),
     "a day: total": f"${paid.total_usd:,.0f}",
+    **(_describe_four_bits(outlook.four_bits) if outlook.four_bits else {}),
     **(_describe(outlook.warmup) if outlook.warmup else {}),
+  }
+
+
+def _describe_four_bits(first: FourBits) -> dict[str, str]:
+  return {
+    "four bits: for at most": _time(first.days * _DAY_S),
+    "four bits: real H": f"{first.real_interval_steps:,.0f}",
+    "four bits: a day": f"${first.usd:,.0f}",
   }
 
 

@@ -4,7 +4,7 @@ import pathlib
 import shutil
 from collections.abc import Sequence
 
-from ddiloco.config import Config
+from ddiloco.config import Config, derived
 
 from . import run_flags
 from .jobs.orders import Order
@@ -51,7 +51,7 @@ def _measure_model(config: Config) -> tuple[int, int]:
   key = *model, *outer, config.merge.rule, config.sync.frozen
   if key not in _known_sizes:
     shapes = program.build(config, None, abstract=True).abstract_params()
-    found = sizes.of_shapes(config, shapes, 0)
+    found = sizes.of_shapes(derived.widen_codecs(config), shapes, 0)
     _known_sizes[key] = found.model, sum(found.outer)
   return _known_sizes[key]
 

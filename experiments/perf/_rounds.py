@@ -45,7 +45,7 @@ def make_arrays(config: Config, shape: tuple[int, ...]) -> SyncerArrays:
 
 
 def make_payload(codec: codecs.Codec, shapes: codecs.Shapes) -> bytes:
-  """An encoded fragment with random codes."""
+  """An encoded fragment with random codes of four bits."""
   random = np.random.default_rng(0)
   return codecs.to_bytes(
     [

@@ -36,8 +36,8 @@ name says:
 - Top-k keeps one value in 32. Unlike the runs with 1 to 4 bits, it has error
   feedback. These runs have no failures, although those of Table 10 do. The
   published "2 bits" took its scales from each block's largest value.
-- "defaults" has the adaptive step, the warm-up of H, kept steps and int4 both
-  ways. A codec's name replaces int4, and top-k does so only for the updates.
+- "defaults" has the adaptive step, the warm-up of H, kept steps and `asym2`
+  both ways. A codec's name replaces that. Top-k has int4 for the outer steps.
   "slow link" has `sign1` for the updates, `asym2` for the steps and H = 96.
 - "Muon" is the inner optimizer, with the rate and the momentum that suit the
   data-parallel run.

@@ -8,6 +8,7 @@ from experiments.quickstart import config as quickstart
 from experiments.tpu import config as tpu
 from tests.configs import override
 
+INT4 = {"up": "int4", "down": "int4"}
 SLICE = chips.parse_islands("v6e:8x8")[0]
 
 
@@ -25,7 +26,8 @@ def predict(base=None, *, count=3, latency_s=0.002, wan_gbps=10, **groups):
 
 def test_a_run_near_the_store_has_the_whole_warm_up():
   made = predict()
-  extra, paid = made.warmup, made.costs
+  # Its merges take four bits.
+  extra, paid = made.warmup, predict(codec=INT4).costs
   # A simulation has 37, because it begins with a few steps at H = 24.
   assert (extra.lowest_interval, round(extra.merges)) == (4, 38)
   intervals = extra.merges / (86_400 / 2.4)  # as a share of a day's
@@ -34,10 +36,27 @@ def test_a_run_near_the_store_has_the_whole_warm_up():
   assert 0.1 < extra.requests / (intervals * (paid.writes + paid.reads)) < 1
   assert 0 < extra.usd < intervals * paid.total_usd
   steady = predict(sync={"warmup_steps": 0})
-  assert (steady.forecast, steady.costs) == (made.forecast, paid)
+  assert (steady.forecast, steady.costs) == (made.forecast, made.costs)
   lines = costs.outlook_table({"asked": steady, "suggested": made})
   assert lines[-4].split() == ["warm-up:", "further", "merges", "-", "38"]
   assert "warm-up" not in "".join(costs.outlook_table({"asked": steady}))
+
+
+def test_the_first_merges_are_planned_with_four_bits():
+  link = {"wan_gbps": 0.001, "sync": {"warmup_steps": 0}}
+  made, wide = predict(**link), predict(codec=INT4, **link)
+  first, real = made.four_bits, wide.forecast.real_interval_steps
+  assert first.real_interval_steps == real > made.forecast.real_interval_steps
+  assert first.days == pytest.approx(64 * real * 0.1 / 86_400)
+  assert (first.usd, made.store) == (wide.costs.total_usd, wide.store)
+  assert wide.four_bits is predict(codec={"warmup_merges": 0}).four_bits is None
+
+
+def test_a_run_that_ends_with_four_bits_has_their_price():
+  made, wide = predict(), predict(codec=INT4)
+  assert made.costs.total_usd < wide.costs.total_usd
+  prices = (costs.describe_price(x, made.four_bits.days) for x in (made, wide))
+  assert len({x.partition(" for this run")[0] for x in prices}) == 1
 
 
 def test_a_distant_or_short_run_adds_fewer():

@@ -40,7 +40,7 @@ from collections.abc import Sequence
 
 from ddiloco.checks.rehearsal import program
 from ddiloco.checks.s3_server import ScaledLink
-from ddiloco.config import Config, ConfigError, LiveConfig
+from ddiloco.config import Config, ConfigError, LiveConfig, codecs
 from ddiloco.config import keys as config_keys
 from ddiloco.engine import model_size
 from ddiloco.engine import sizes as sizes_lib
@@ -354,6 +354,8 @@ def _stand_in_config(true: Config) -> Config:
     frozen="",
     warmup_steps=0,  # A rehearsal measures the steady state.
   )
+  if codecs.TWO_BITS in (config.codec.up, config.codec.down):
+    config = config.with_keys("codec", warmup_merges=0)
   # Restore points would disturb that state.
   config = config.with_keys("snapshot", restore_hours=(0.0,))
   pattern = default.merge.embedding_pattern
