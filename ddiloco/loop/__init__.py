@@ -39,7 +39,7 @@ loop's syncer. `bounds` finds the ranges and masks that steps enforce.
 moments, and `torch_moments` measures those of PyTorch.
 
 `observers` has the interface of the checks and logs that watch each step, such
-as those in `advice`, `first_steps`, `masters` and `timing`. `host_memory` warns
-of a host that is too small. `callbacks` serves the adapters for Keras and
-transformers.
+as those in `advice`, `first_steps`, `late_changes`, `masters` and `timing`.
+`host_memory` warns of a host that is too small. `callbacks` serves the adapters
+for Keras and transformers.
 """

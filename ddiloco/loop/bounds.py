@@ -29,11 +29,11 @@ import numpy as np
 
 from ddiloco.live.log import logger
 from ddiloco.live.run.constraints import Finding, Findings
-from ddiloco.loop.advice import Sample, sample
 from ddiloco.loop.leaves import InPlaceLeaf, Leaves, dtype_of
 from ddiloco.loop.mending import Range
 from ddiloco.loop.observers import LoopStep, Observer
 from ddiloco.loop.pending import DELAY_STEPS
+from ddiloco.loop.sampling import Sample, sample
 
 _MERGES, _IDLE_MAX = 3, 8
 _AT_ONCE_MAX = 8  # tensors that are sampled in one step, besides the suspects

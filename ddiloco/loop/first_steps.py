@@ -22,9 +22,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ddiloco.loop.advice import sample
 from ddiloco.loop.leaves import Leaves
 from ddiloco.loop.observers import LoopStep, Observer
+from ddiloco.loop.sampling import sample
 
 _STEPS_IN_A_JUMP = 4
 _JUMP_MIN = 1e-3  # as a share of the weights' norm

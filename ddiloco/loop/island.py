@@ -16,20 +16,20 @@ import numpy as np
 
 from ddiloco.config import derived
 from ddiloco.engine.arrays import jax_settings
-from ddiloco.engine.learner.trainer import make_count
+from ddiloco.engine.learner.token_count import make_count
 from ddiloco.live import compiled
 from ddiloco.live.log import logger
 from ddiloco.live.run import workdir as workdir_lib
 from ddiloco.live.setup import Setup
-from ddiloco.loop import advice, frameworks, gradient_sizes, ranks
 from ddiloco.loop import average as average_lib
+from ddiloco.loop import frameworks, gradient_sizes, late_changes, ranks
 from ddiloco.loop import hosts as hosts_lib
 from ddiloco.loop import leaves as leaves_lib
 from ddiloco.loop import place as place_lib
-from ddiloco.loop.advice import Change
 from ddiloco.loop.buffers import Buffers
 from ddiloco.loop.first_steps import is_deleted
 from ddiloco.loop.hosts import Hosts
+from ddiloco.loop.late_changes import Change
 from ddiloco.loop.leaves import InPlaceModel
 from ddiloco.loop.observers import LoopStep, Observer
 from ddiloco.loop.pending import Pending
@@ -159,7 +159,7 @@ class Island:
     self._pace = DispatchLimiter(self._wait)
     # Only the first process has these, because only its weights are sent.
     self._observers: list[Observer] = []
-    self._changes: advice.ChangeCheck | None = None
+    self._changes: late_changes.ChangeCheck | None = None
     self._thread_id: int | None = None  # of the loop, once it has started
     self._entered = self._closed = self._failed = False
     self._is_in_block = False
@@ -254,7 +254,7 @@ class Island:
       _close_at_exit(self)
     if self._setup is not None:
       self._say_joined()
-      self._changes = advice.ChangeCheck(self._model, role.tree.merged)
+      self._changes = late_changes.ChangeCheck(self._model, role.tree.merged)
       timer = PauseLog(self._wait)  # It comes first, to time the others too.
       self._observers = [timer, self._changes, *role.make_observers()]
       self._note_weights()
@@ -500,7 +500,7 @@ class Island:
     else:
       change = self._measure_change()
     if change is Change.LARGE:
-      reason = advice.REASON
+      reason = late_changes.REASON
     with self._working():
       role.leave(reason, keeps_weights=change is not Change.NONE)
     self._closed, self._has_overstepped = True, False

@@ -25,10 +25,10 @@ import jax.numpy as jnp
 import numpy as np
 
 from ddiloco.live.log import logger
-from ddiloco.loop.advice import Sample, count_writes, sample
 from ddiloco.loop.leaves import InPlaceLeaf, Leaf, dtype_of
 from ddiloco.loop.observers import LoopStep, Observer
 from ddiloco.loop.pending import DELAY_STEPS, Pending
+from ddiloco.loop.sampling import Sample, count_writes, sample
 
 _STEPS_IN_A_WRITE = 3
 _VALUES_MIN = 8  # that a write must have changed

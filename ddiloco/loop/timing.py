@@ -34,7 +34,7 @@ from ddiloco.loop.pending import Pending
 from ddiloco.loop.place import announce
 from ddiloco.protocol import timing
 from ddiloco.protocol.rules import PERMILLE
-from ddiloco.report import peers
+from ddiloco.report import same_batches
 
 # A learner's first steps are waited for: they may compile, and its estimate of
 # the step time starts from them.
@@ -108,10 +108,10 @@ class DispatchLimiter:
     Unlike the metrics that `step` returns, they do not depend on the timing.
     """
     losses = self._first_losses
-    if losses is None or len(losses) < peers.STEPS:
+    if losses is None or len(losses) < same_batches.STEPS:
       return None
     self._first_losses = None
-    return losses[: peers.STEPS]
+    return losses[: same_batches.STEPS]
 
   def _mean(self, value: Leaf) -> float | None:
     if isinstance(value, float):

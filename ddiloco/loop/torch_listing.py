@@ -15,7 +15,7 @@ import jax
 import numpy as np
 import torch
 
-from ddiloco.loop import advice
+from ddiloco.loop import late_changes
 from ddiloco.loop.torch_leaf import PLAIN_TYPES, is_on_host, view_bits
 from ddiloco.loop.torch_transfers import DTYPES
 
@@ -129,7 +129,7 @@ class _Lines:
       self._views[i] = None
 
   def _view(self, tensor: torch.Tensor) -> Any:
-    plan = advice.plan_line(tensor.shape, tensor.stride())
+    plan = late_changes.plan_line(tensor.shape, tensor.stride())
     line = tensor.data.as_strided(*plan)
     return view_bits(line).data if self._is_on_host else line
 

@@ -19,7 +19,7 @@ from ddiloco.config.types import Status
 from ddiloco.protocol import blockages, totals
 from ddiloco.protocol.learner import DISMISSED
 from ddiloco.protocol.schedule import make_schedule
-from ddiloco.report import peers
+from ddiloco.report.goodput import count_full_batch, sum_goodput_ns
 from ddiloco.report.lives import LearnerLife
 from ddiloco.report.run import Run
 from ddiloco.report.stored_logs import ALWAYS, Bounds
@@ -210,7 +210,7 @@ def _account_session(
   time.allocated_ns += time.bounds.within(begin_ns, end_ns)
   cause, at_ns = PROGRAM_STARTUP, begin_ns
   largest = max((life._samples for life in lives), default=0)
-  full_batch = peers.count_full_batch(run.config, learner, largest)
+  full_batch = count_full_batch(run.config, learner, largest)
   successors = [life for life, _ in stepped[1:]]
   for (life, kept), after in itertools.zip_longest(stepped, successors):
     _account_life(time, life, kept, cause, at_ns, full_batch)
@@ -295,7 +295,7 @@ def _account_life(
     time.spans.append(Span("dead", at_ns, start_ns))
   time.spans.append(Span("start", start_ns, first_ns))
   if (sums := life._sums) is not None:
-    time.spent_ns[GOODPUT] += peers.sum_goodput_ns(
+    time.spent_ns[GOODPUT] += sum_goodput_ns(
       sums.goodput_ns, sums.samples / sums.steps, full_batch
     )
     time.spent_ns[cause] += sums.first_excess_ns
@@ -307,7 +307,7 @@ def _account_life(
   steps, excess_ns = slice(int(first), int(end)), _excess_ns(life)
   exchange_ns = life.exchange_in_gap + life.exchange_in_step
   held_ns = life.gap_ns - life.exchange_in_gap
-  time.spent_ns[GOODPUT] += peers.sum_goodput_ns(
+  time.spent_ns[GOODPUT] += sum_goodput_ns(
     (life.step_ns - excess_ns)[steps], life._step_samples[steps], full_batch
   )
   time.spent_ns[cause] += int(excess_ns[first : min(end, 1)].sum())

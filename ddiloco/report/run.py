@@ -18,7 +18,13 @@ from ddiloco.protocol.messages import Commit, Course, Lease, Member
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.rules import COMPLETED, Rules, make_rules
 from ddiloco.protocol.schedule import Schedule
-from ddiloco.report import numbering, old_formats, peers, stored_logs
+from ddiloco.report import (
+  numbering,
+  old_formats,
+  peers,
+  same_batches,
+  stored_logs,
+)
 from ddiloco.report import workdir as workdir_lib
 from ddiloco.report.lives import LearnerLife, Life, SyncerLife, SyncerRecords
 from ddiloco.report.stored_logs import Exchange, Window, get_first_round
@@ -180,7 +186,9 @@ def load_with(exchange: Exchange, workdir: pathlib.Path, read: _Read) -> Run:
   records = [peer.record for peer in peers.read_peers(exchange)]
   members = [record for record in records if isinstance(record, Member)]
   order = exchange.get(keys.DATA_ORDER)
-  if config.program == OWN_LOOP and (same := peers.find_same_batches(exchange)):
+  if config.program == OWN_LOOP and (
+    same := same_batches.find_same_batches(exchange)
+  ):
     warnings.append(same.text)
   return Run(
     first=first,

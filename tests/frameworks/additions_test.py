@@ -8,7 +8,7 @@ import pytest
 
 from ddiloco.algo import partition
 from ddiloco.engine.learner import kernels
-from ddiloco.engine.learner.trainer import get_origin
+from ddiloco.engine.learner.fragment_state import get_origin
 from ddiloco.protocol.learner_types import ApplyFragments, Encode
 from ddiloco.protocol.messages import Contribution
 from tests.algo.arrays import bits, draw

@@ -185,7 +185,7 @@ def test_what_is_not_supported_is_refused_by_name(tmp_path, group, monkeypatch):
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16", "float32", "float64"])
 def test_a_steady_loop_is_sampled_without_pytorch(dtype):
   """Each of its operators would release the GIL."""
-  from ddiloco.loop import advice, pytorch
+  from ddiloco.loop import pytorch, sampling
 
   shapes = (), (0, 3), (5,), (600, 500)
   tensors = [torch.randn(x, dtype=getattr(torch, dtype)) for x in shapes]
@@ -195,7 +195,7 @@ def test_a_steady_loop_is_sampled_without_pytorch(dtype):
 
   def sample():
     lines = model.sample(leaves, is_listed=True)()
-    return lines, [advice.sample(x).astype("f8").tolist() for x in leaves]
+    return lines, [sampling.sample(x).astype("f8").tolist() for x in leaves]
 
   expected = sample()
   model.watch(is_new=True)

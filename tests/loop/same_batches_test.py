@@ -14,8 +14,8 @@ from ddiloco.live.run.status import Watch
 from ddiloco.loop import timing
 from ddiloco.loop.advice import BatchCheck
 from ddiloco.loop.observers import LoopStep
-from ddiloco.report import peers
-from ddiloco.report.peers import STEPS
+from ddiloco.report import same_batches
+from ddiloco.report.same_batches import STEPS
 from tests.live.processes import DEADLINE_S
 from tests.loop.own_loop import SETTINGS
 
@@ -90,7 +90,7 @@ def test_the_learner_that_is_ahead_warns_soon_too(
     step(first, 100)
     first.close(has_failed=False)
     listings = []
-    monkeypatch.setattr(peers, "find_same_batches", listings.append)
+    monkeypatch.setattr(same_batches, "find_same_batches", listings.append)
     step(begin(exchange, 1, other), 10_000)
   assert caplog.text.count(WARNING) == 2 and len(listings) == 12
 

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from ddiloco.protocol import wire
-from ddiloco.report import peers
-from ddiloco.report.peers import STEPS, select_alike
+from ddiloco.report import same_batches
+from ddiloco.report.same_batches import STEPS, select_alike
 from tests.sim.small import MemoryStore
 
 STEP = np.arange(STEPS)
@@ -56,9 +56,9 @@ def test_damaged_records_and_losses_that_are_not_finite_do_no_harm():
   store, losses = MemoryStore(), noise(0).tolist()
   losses[50:53] = np.nan, np.inf, -np.inf
   for m in 2, 10, 11:
-    store.put(*peers.encode_first_losses(m, losses))
+    store.put(*same_batches.encode_first_losses(m, losses))
   store.put("loop/losses.0", b"garbage")
   store.put("loop/losses.1", wire.frame("losses", losses[:9]))
   store.put("loop/losses.x", b"")
-  found = peers.find_same_batches(store)
+  found = same_batches.find_same_batches(store)
   assert found.text.startswith("learners 2, 10 and 11 seem to read the same")

@@ -34,7 +34,7 @@ from ddiloco.config.sources import Source
 from ddiloco.engine import loading
 from ddiloco.engine.data.claims import Feed
 from ddiloco.engine.learner import squares as squares_lib
-from ddiloco.engine.learner.trainer import make_count
+from ddiloco.engine.learner.token_count import make_count
 from ddiloco.engine.plugins.importing import read_signature
 from ddiloco.engine.ports import Program
 from ddiloco.protocol import learner_types, numbering, syncer_types

@@ -31,13 +31,9 @@ from ddiloco.engine.interfaces import Held
 from ddiloco.engine.learner import kernels
 from ddiloco.engine.learner.correcting import Corrector
 from ddiloco.engine.learner.encoding import UpdateEncoder
+from ddiloco.engine.learner.fragment_state import Fragment, Version, get_origin
 from ddiloco.engine.learner.kernels import Pieces, Reuse
-from ddiloco.engine.learner.trainer import (
-  Fragment,
-  Parameters,
-  Version,
-  get_origin,
-)
+from ddiloco.engine.learner.trainer import Parameters
 from ddiloco.engine.loading import Model, make_downlink
 from ddiloco.protocol import wire
 from ddiloco.protocol.learner_types import ApplyFragments

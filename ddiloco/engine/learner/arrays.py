@@ -36,12 +36,11 @@ from ddiloco.engine.learner import (
 from ddiloco.engine.learner.applying import VersionApplier
 from ddiloco.engine.learner.correcting import Corrector, States
 from ddiloco.engine.learner.encoding import UpdateEncoder
+from ddiloco.engine.learner.fragment_state import create_fragments, get_origin
 from ddiloco.engine.learner.step_checks import MergedStep
 from ddiloco.engine.learner.trainer import (
   ProgramTrainer,
   Trainer,
-  create_fragments,
-  get_origin,
   repeats_steps,
 )
 from ddiloco.engine.loading import Model

@@ -33,13 +33,9 @@ from ddiloco.engine.arrays.state_bytes import Encoded
 from ddiloco.engine.learner import kernels
 from ddiloco.engine.learner.applying import VersionApplier
 from ddiloco.engine.learner.encoding import UpdateEncoder
+from ddiloco.engine.learner.fragment_state import Fragment, Version, get_origin
 from ddiloco.engine.learner.kernels import Pieces, Reuse
-from ddiloco.engine.learner.trainer import (
-  Fragment,
-  Trainer,
-  Version,
-  get_origin,
-)
+from ddiloco.engine.learner.trainer import Trainer
 from ddiloco.engine.loading import Model
 from ddiloco.protocol.learner_types import ApplyFragments, Encode
 

@@ -29,13 +29,9 @@ from ddiloco.algo.fragments import Layout
 from ddiloco.config import OWN_LOOP, Config
 from ddiloco.engine.arrays import streams
 from ddiloco.engine.arrays.placing import readable
+from ddiloco.engine.learner.fragment_state import Fragment, get_origin, place
 from ddiloco.engine.learner.kernels import Pieces, Shardings
-from ddiloco.engine.learner.trainer import (
-  Fragment,
-  Parameters,
-  get_origin,
-  place,
-)
+from ddiloco.engine.learner.trainer import Parameters
 from ddiloco.engine.plugins import corrections
 from ddiloco.engine.plugins.corrections import OwnCorrection
 from ddiloco.extensions import SendContext, VersionContext

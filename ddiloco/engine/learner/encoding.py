@@ -26,15 +26,15 @@ from ddiloco.engine.arrays.placing import readable
 from ddiloco.engine.arrays.state_bytes import Captured, Encoded
 from ddiloco.engine.interfaces import Suspects
 from ddiloco.engine.learner import kernels
-from ddiloco.engine.learner.kernels import Pieces, Shardings
-from ddiloco.engine.learner.payloads import PayloadMover, place_part
-from ddiloco.engine.learner.trainer import (
+from ddiloco.engine.learner.fragment_state import (
   Fragment,
-  Trainer,
   get_origin,
   place,
   prepare_origin,
 )
+from ddiloco.engine.learner.kernels import Pieces, Shardings
+from ddiloco.engine.learner.payloads import PayloadMover, place_part
+from ddiloco.engine.learner.trainer import Trainer
 from ddiloco.engine.loading import Model, make_words
 from ddiloco.engine.plugins import merges
 from ddiloco.protocol import backlog

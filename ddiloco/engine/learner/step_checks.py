@@ -16,8 +16,9 @@ import jax
 from msgspec.structs import replace
 
 from ddiloco.engine.learner import kernels
+from ddiloco.engine.learner.fragment_state import Fragment
 from ddiloco.engine.learner.kernels import Pieces
-from ddiloco.engine.learner.trainer import Fragment, ProgramTrainer
+from ddiloco.engine.learner.trainer import ProgramTrainer
 from ddiloco.engine.ports import StepResult
 from ddiloco.protocol.learner_types import Step
 

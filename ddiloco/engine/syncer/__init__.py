@@ -14,7 +14,7 @@ standby takes whichever lease becomes free first. The k-th process of shard s
 has the epoch (k - 1) S + s + 1, which is part of its objects' names.
 
 In a model of 64 MiB or more, each version has a memory mapping of its own
-(`stepping`). A core takes one block at a time through the outer step
+(`buffer_pool`). A core takes one block at a time through the outer step
 (`merging`). A block is a layer of a stack, or about a million values. With
 outer Adam, stochastic rounding, or a user's outer optimizer or downlink codec,
 the outer step takes the whole fragment at once. It then needs a temporary copy

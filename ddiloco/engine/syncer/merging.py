@@ -57,8 +57,9 @@ from ddiloco.config import CodecConfig, OuterConfig
 from ddiloco.config.codecs import uses
 from ddiloco.engine.model_size import THREADS_FROM_VALUES
 from ddiloco.engine.plugins import merges
-from ddiloco.engine.syncer import stepping
-from ddiloco.engine.syncer.stepping import BufferPool, Stepper, Tensors, Version
+from ddiloco.engine.syncer import reporting
+from ddiloco.engine.syncer.buffer_pool import BufferPool
+from ddiloco.engine.syncer.stepping import Stepper, Tensors, Version
 from ddiloco.protocol.figures import MERGE, OUTER, WEIGHTS
 from ddiloco.protocol.messages import Counted
 
@@ -159,20 +160,20 @@ class FragmentMerger:
     facts: Facts,
     scales: Sequence[float] = (),
     run: partition.Map = partition.map_serially,
-  ) -> tuple[Merged, MergeState, stepping.Reports]:
+  ) -> tuple[Merged, MergeState, reporting.Reports]:
     """Returns the outer gradient, the next state and the figures of tensors.
 
     Raises:
       ConfigError: A user's function gives values that cannot be used.
     """
-    reports: stepping.Reports = []
+    reports: reporting.Reports = []
     shares = np.repeat(np.array(defaults)[:, None], len(self._shapes), axis=1)
     totals, weight_states = np.ones(len(self._shapes)), state.weights
     if self._weights:
       inputs = self._weights, defaults, state.weights, facts
       weights, weight_states, of_tensors = own_rules.weigh(*inputs)
       for figures in of_tensors:
-        reports += stepping.name_source(WEIGHTS, figures.items())
+        reports += reporting.name_source(WEIGHTS, figures.items())
       totals = weights.sum(axis=0)
       np.divide(weights, totals, out=shares, where=totals > 0)
     merged, squares = self._merger.merge(
@@ -190,7 +191,7 @@ class FragmentMerger:
       )
       merged.insert(i, np.array(tensor))
       rule_states.append(new)
-      reports += stepping.name_source(MERGE, figures.items())
+      reports += reporting.name_source(MERGE, figures.items())
     for i, own in enumerate(self._weights):
       merged[i] = np.array(own_rules.scale(own, merged[i], float(totals[i])))
     result = Merged(merged, {self._built_in[i]: x for i, x in squares.items()})
@@ -330,7 +331,7 @@ class FragmentRound:
 
   def step(
     self, old: Version, inputs: Round, buffers: BufferPool
-  ) -> tuple[Version, Payload | None, agreement.Sums, stepping.Reports]:
+  ) -> tuple[Version, Payload | None, agreement.Sums, reporting.Reports]:
     """The version after a round, the encoded step to it, if any, and figures.
 
     It leaves `old` as it is, because another syncer may win the commit.
@@ -483,13 +484,13 @@ class FragmentRound:
 
 def _report_step(
   state: optax.OptState, coefficients: adaptive.Coefficients | None
-) -> stepping.Reports:
+) -> reporting.Reports:
   """Returns the adaptive step's coefficients, or another step's figures."""
   if coefficients:
     figures = [("momentum", x) for x in coefficients.momenta]
     figures += [("scale", x) for x in coefficients.scales]
-    return stepping.name_source(OUTER, figures)
-  return stepping.name_source(OUTER, merges.read_figures(state))
+    return reporting.name_source(OUTER, figures)
+  return reporting.name_source(OUTER, merges.read_figures(state))
 
 
 def _spread(

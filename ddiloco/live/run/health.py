@@ -45,7 +45,7 @@ from ddiloco.protocol import numbering as numbering_lib
 from ddiloco.protocol.guard import findings as findings_lib
 from ddiloco.protocol.guard.conduct import LOSS_UNIT, is_known
 from ddiloco.protocol.messages import Commit, Conduct, Lease, Member
-from ddiloco.report import findings, numbering, peers
+from ddiloco.report import findings, lagging, numbering, same_batches
 from ddiloco.report.formats import duration
 from ddiloco.report.progress import HeldOutFile
 from ddiloco.report.stored_logs import Exchange
@@ -129,14 +129,14 @@ def find_behind(
   """Returns the problems of learners that have stopped following the run."""
   t, warmup = newest.round if newest else 0, numbering_lib.get_warmup(newest)
   return [
-    Problem("behind", peers.describe_lag(x, t, warmup), x.learner)
+    Problem("behind", lagging.describe_lag(x, t, warmup), x.learner)
     for x in members
   ]
 
 
 def find_same_batches(exchange: Exchange) -> list[Problem]:
   """Returns a warning if joined loops have read the same batches."""
-  found = peers.find_same_batches(exchange)
+  found = same_batches.find_same_batches(exchange)
   return [Problem("same_batches", found.text, current=False)] if found else []
 
 

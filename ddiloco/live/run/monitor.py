@@ -17,7 +17,8 @@ from ddiloco.protocol.messages import Commit, Lease, Member
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.report.formats import count, percent
-from ddiloco.report.peers import LagTracker, is_here
+from ddiloco.report.lagging import LagTracker
+from ddiloco.report.peers import is_here
 from ddiloco.store.interface import Exchange, ExchangeError, ExchangeRefused
 
 RUNNING, STARTING = ALIVE = "running", "starting"

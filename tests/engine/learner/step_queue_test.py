@@ -6,7 +6,7 @@ import jax
 import pytest
 
 from ddiloco.engine.compute import JaxCompute
-from ddiloco.engine.learner import trainer
+from ddiloco.engine.learner import step_queue
 from ddiloco.lm.program import LanguageModel, build
 from tests.engine.steering import worlds
 from tests.lm import tiny
@@ -48,13 +48,13 @@ def train(config):
 
 @pytest.mark.slow
 def test_queued_steps_give_the_same_run(config, monkeypatch):
-  lengths, drain = [], trainer.StepQueue.drain
+  lengths, drain = [], step_queue.StepQueue.drain
 
   def count_and_drain(queue):
     lengths.append(len(queue._steps))
     drain(queue)
 
-  monkeypatch.setattr(trainer.StepQueue, "drain", count_and_drain)
+  monkeypatch.setattr(step_queue.StepQueue, "drain", count_and_drain)
   expected = train(config)
   assert not lengths
   with blocking_dispatch():
@@ -68,15 +68,15 @@ def test_the_steps_of_a_subclass_are_not_queued(config):
 
   program = build(config, 0)
   with blocking_dispatch():
-    assert trainer.can_queue(program)
-    assert not trainer.can_queue(Own(config, 0, program.mesh, None))
+    assert step_queue.can_queue(program)
+    assert not step_queue.can_queue(Own(config, 0, program.mesh, None))
 
 
 def test_a_step_that_is_replaced_on_the_instance_is_not_queued(config):
   program = build(config, 0)
   program.step = program.step
   with blocking_dispatch():
-    assert not trainer.can_queue(program)
+    assert not step_queue.can_queue(program)
 
 
 def test_a_simulated_learner_need_not_place_its_commits_again(config):

@@ -9,7 +9,7 @@ import optax
 import pytest
 
 import ddiloco
-from ddiloco.engine.learner.trainer import make_count
+from ddiloco.engine.learner.token_count import make_count
 
 COUNTS = [5, 2**31 - 2, 2**31, 7 * 10**11]
 SCHEDULES = [

@@ -6,7 +6,7 @@ import jax
 import numpy as np
 import pytest
 
-from ddiloco.engine.syncer import stepping
+from ddiloco.engine.syncer import buffer_pool
 from tests.engine.syncer import syncer_arrays_test as rounds
 from tests.live import processes
 
@@ -21,11 +21,11 @@ def filled(pool, value, size=4096):
   return array
 
 
-@pytest.mark.parametrize("model_bytes", [0, stepping.MODEL_BYTES_MIN])
+@pytest.mark.parametrize("model_bytes", [0, buffer_pool.MODEL_BYTES_MIN])
 def test_arrays_are_separate_and_aligned(model_bytes):
   kinds = ((7, 11), "f4"), ((), "i4"), ((0, 3), "f4"), ((9,), "bfloat16")
   specs = [jax.ShapeDtypeStruct(*kind) for kind in kinds]
-  arrays = stepping.BufferPool(model_bytes).allocate(specs)
+  arrays = buffer_pool.BufferPool(model_bytes).allocate(specs)
   for i, array in enumerate(arrays):
     array[...] = i
   for i, (array, kind) in enumerate(zip(arrays, kinds, strict=True)):
@@ -35,14 +35,14 @@ def test_arrays_are_separate_and_aligned(model_bytes):
 
 @pytest.mark.parametrize("hold", [lambda x: x[3:], memoryview, jax.device_put])
 def test_a_version_that_is_held_is_not_overwritten(hold):
-  pool = stepping.BufferPool(stepping.MODEL_BYTES_MIN)
+  pool = buffer_pool.BufferPool(buffer_pool.MODEL_BYTES_MIN)
   held = hold(filled(pool, 1))
   new = filled(pool, 2)
   assert set(np.asarray(held)) == {1} and set(new) == {2}
 
 
 def test_unused_pages_serve_another_size_and_few_are_kept():
-  pool = stepping.BufferPool(stepping.MODEL_BYTES_MIN)
+  pool = buffer_pool.BufferPool(buffer_pool.MODEL_BYTES_MIN)
   versions = [filled(pool, 7) for _ in range(5)]
   versions.clear()
   (larger,) = pool.allocate([jax.ShapeDtypeStruct((9000,), np.float32)])
@@ -68,14 +68,14 @@ def test_rounds_reuse_their_memory_and_give_the_same_bits(monkeypatch):
 
   in_heap, places = play()
   assert not places
-  monkeypatch.setattr(stepping, "MODEL_BYTES_MIN", 0)
+  monkeypatch.setattr(buffer_pool, "MODEL_BYTES_MIN", 0)
   mapped, places = play()
   assert mapped == in_heap and len(set(mapped)) == 6
   assert len(places) == 3  # the committed version, and two candidates
 
 
 def test_a_round_of_several_fragments_reuses_the_pages_of_the_last_one():
-  pool = stepping.BufferPool(stepping.MODEL_BYTES_MIN)
+  pool = buffer_pool.BufferPool(buffer_pool.MODEL_BYTES_MIN)
   versions = [filled(pool, 7) for _ in range(6)]
   versions.clear()
   for following in (2, 1, 0):
