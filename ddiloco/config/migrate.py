@@ -42,6 +42,9 @@ def upgrade(stored: Mapping[str, Any]) -> dict[str, Any]:
   for name, retired in _RETIRED.items():
     if isinstance(group := values.get(name), Mapping):
       values[name] = {key: x for key, x in group.items() if key != retired}
+  if isinstance(data := values.get("data"), Mapping):
+    if data.get("source") == "easy_vqa":  # a built-in source of release 0.1.0
+      values["data"] = {**data, "source": "experiments.vqa.data:open_data"}
   return values
 
 

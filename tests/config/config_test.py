@@ -277,3 +277,9 @@ def test_every_codec_goes_both_ways_with_the_options_it_has(name):
 )
 def test_answers_name_what_decoding_them_depends_on(codec, name):
   assert codec_name(make({"codec": codec})) == name
+
+
+def test_a_stored_config_keeps_the_image_source_of_the_first_release():
+  stored = {"data": {"source": "easy_vqa"}, "model": {"image_size": 64}}
+  source = migrate.from_stored(stored).data.source
+  assert source == "experiments.vqa.data:open_data"
