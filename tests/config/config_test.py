@@ -12,6 +12,7 @@ from ddiloco.config import (
   algorithms,
   codecs,
   from_dict,
+  migrate,
   resolver,
 )
 from ddiloco.config.keys import CONDITIONS, KEYS, evaluate, scope
