@@ -53,5 +53,5 @@ def get_config(variant: str = "real") -> ml_collections.ConfigDict:
   config.learners.devices = (64,)
   config.learners.processes = (16,)
   config.learners.batch_size = (64, 64, 128, 128)
-  config.sync.overlap_steps = 3  # A round takes 2.2 steps by the plan.
+  config.sync.overlap_steps = 3  # A round takes 1.9 steps by the plan.
   return config

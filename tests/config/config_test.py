@@ -281,6 +281,10 @@ def test_answers_name_what_decoding_them_depends_on(codec, name):
 
 
 def test_a_stored_config_keeps_the_image_source_of_the_first_release():
-  stored = {"data": {"source": "easy_vqa"}, "model": {"image_size": 64}}
+  stored = {
+    "data": {"source": "easy_vqa"},
+    "model": {"image_size": 64},
+    "stop": {"rounds": 10},
+  }
   source = migrate.from_stored(stored).data.source
   assert source == "experiments.vqa.data:open_data"

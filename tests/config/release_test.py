@@ -18,6 +18,7 @@ from ddiloco.config import (
   resolver,
   sources,
 )
+from ddiloco.config import derived as derived_lib
 from ddiloco.loop import place
 from tests.config import cases
 from tests.config.spellings import imitate_programs, parse, start  # noqa: F401
@@ -68,7 +69,8 @@ def check_new_run(base, words, recorded):
     if any(x.startswith("--config.inner.decay=") for x in words):
       # Until then, this flag also turned a config's epochs off.
       config = parse(words).with_keys("stop", epochs=0.0)
-  config = undo_scaling(base, config)
+  # The default codec was int4, which today's default is only at first.
+  config = derived_lib.widen_codecs(undo_scaling(base, config))
   digest, batch, _ = summarize(config, recorded)
   assert digest == recorded[0], words
   keys = dict(zip(cases.BATCH, recorded[1], strict=True))
@@ -101,7 +103,7 @@ def check_drawn(folder, seed, as_flags, resumed, as_file, joined):
       base, [f"--config={cases.write_file(folder, base, keys)}"], as_file
     )
   if joined:
-    config = place.new_config(cases.nest(keys))
+    config = derived_lib.widen_codecs(place.new_config(cases.nest(keys)))
     assert cases.summarize(config, KEYS)[:2] == joined[:2], keys
 
 

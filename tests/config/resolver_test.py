@@ -134,7 +134,7 @@ def test_a_departure_from_the_algorithm_is_named():
   of, points = plan_study("quickstart", {}, {"algorithm": ("diloco",)})
   (in_study,) = differences.announce(of, differences.record(of, points))
   for text in in_study, notices.describe(points[0][1]):
-    for words in "codec.up=int4", "outer.name=adaptive", "outer.spectral=True":
+    for words in "codec.up=asym2", "outer.name=adaptive", "outer.spectral=True":
       assert f"{words} instead of" in text
 
 

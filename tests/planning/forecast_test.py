@@ -15,7 +15,7 @@ from tests.planning import helpers
 
 SLICES = chips.parse_islands("2*v5p:4x4x4,2*v6e:8x8")
 MODEL_BYTES, PARAMETERS = 47.06e9, 11.765e9
-STEP_BYTES = 6.25e9  # int4 codes and their scales, of all fragments
+STEP_BYTES = 3.31e9  # two-bit codes and their scales, of all fragments
 INTERVAL_S = 96 * 0.809
 OVERWRITING = {"keep_progress": False}
 AT_ONCE = {"codec": {"down_full_every": 2}, "syncer": {"large": "off"}}
@@ -55,7 +55,7 @@ def test_the_flagship_is_predicted_to_meet_its_requirements(base):
   assert predicted.rounds_per_step == predicted.merged_share == 1
   overwriting = forecast.make_forecast(varied(base, sync=OVERWRITING))
   assert 0.9 < overwriting.prediction.merged_share < 1
-  assert 0 < predicted.start_copies < 1 and 1.5 < predicted.rejoin_copies < 2
+  assert 0 < predicted.start_copies < 1 and 1.2 < predicted.rejoin_copies < 1.5
   assert 1 < predicted.takeover_steps < 10
   # Besides the model and its chains come the steps of half of the join.
   meanwhile = STEP_BYTES * made.rejoin_s / INTERVAL_S / 2
@@ -89,7 +89,7 @@ def test_the_syncers_needs(base, momentum, shards, per_parameter, stored):
   assert load.cores == near(11.5e-9 * PARAMETERS / INTERVAL_S / shards)
 
 
-@pytest.mark.parametrize("assumed", [{"syncer_gbps": 1.0}, {"syncer_cores": 1}])
+@pytest.mark.parametrize("assumed", [{"syncer_gbps": 0.8}, {"syncer_cores": 1}])
 def test_a_slow_syncer_slows_rounds_and_gets_shards(base, assumed):
   setting = varied(base, assumed)
   assert forecast.make_forecast(setting).prediction.rounds_per_step < 0.7

@@ -214,15 +214,15 @@ def test_what_is_suggested_works_and_is_less_with_less_bandwidth(model):
   assert (
     intervals == sorted(intervals, reverse=True) and len(set(intervals)) > 1
   )
-  assert [config.codec.down for config in kept] == ["int4", "int4", "none"]
+  assert [config.codec.down for config in kept] == ["asym2", "asym2", "none"]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
   "gbps, keeps, interval",
-  [(2, True, 24), (4, True, 12), (8, True, 6), (8, False, 24)],
+  [(1, True, 24), (2, True, 12), (4, True, 6), (4, False, 24)],
 )
-@pytest.mark.ci_cases("8-True-6")
+@pytest.mark.ci_cases("4-True-6")
 def test_a_smaller_interval_is_only_offered_with_its_price(
   gbps, keeps, interval
 ):
@@ -244,6 +244,25 @@ def test_a_smaller_interval_is_only_offered_with_its_price(
     assert gbps / 4 < second.suggested_exchange.mean_gbps <= gbps / 2
     old, new = (x.suggested_outlook.costs.total_usd for x in (first, second))
     assert f"${new:,.0f} a day instead of ${old:,.0f}" in first.smaller_interval
+
+
+@pytest.mark.slow
+def test_one_bit_is_offered_only_where_it_lowers_a_high_interval():
+  slices = chips.parse_islands("8*v6e:4x4")
+
+  def make(gbps, **codec):
+    assumed = Assumptions(wan_gbps=gbps, syncer_gbps=0)
+    config = large(codec=codec, learners={"count": 8})
+    return planner.make_plan(config, slices, assumed, compiling=False)
+
+  slow, followed = make(0.2), make(0.2, up="sign1")
+  assert "--config.codec.up=sign1" in planner.text(slow)
+  before, after = (
+    x.suggested_outlook.forecast.real_interval_steps for x in (slow, followed)
+  )
+  assert f"{after:,.0f} instead of {before:,.0f}" in slow.one_bit
+  assert "codec.up" not in slow.overrides | followed.overrides
+  assert followed.one_bit == make(100).one_bit == ""
 
 
 def plan_first_run(mfu, **groups):
@@ -423,7 +442,7 @@ def test_data_parallel_training_has_one_island():
     # It is of the asked batches.
     (
       {"learners": {"batch_size": (64,)}, "sync": {"overlap_steps": 23}},
-      {"wan_gbps": 3.0},
+      {"wan_gbps": 1.5},
       "of each link",
     ),
     ({}, {"syncer_latency_s": 0.5}, "a syncer takes"),

@@ -68,7 +68,7 @@ def test_the_flagships_gradient_sizes_cost_little():
   )
   shapes = memory_lib.read_shapes(loading.load_program(config, 0, ""))
   layout = loading.lay_out(config, shapes.params)
-  bare = loading.answer_bytes(layout, loading.make_codec(config))
+  bare = loading.traffic_bytes(config.with_keys("outer", name="sgd"), layout)[0]
   assert 1 < sum(loading.traffic_bytes(config, layout)[0]) / sum(bare) < 1.01
   listed = memory_lib.list_engine_programs(config, shapes, hosts=2)
   measuring = [x for x in listed if x[0].name == "measure gradients"]

@@ -20,7 +20,7 @@ from tests.planning import helpers
 FLOAT32 = {"compute_dtype": "float32", "fused_attention": False}
 PLAIN = {"compute_dtype": "bfloat16", "fused_attention": False}
 FUSED = {"compute_dtype": "bfloat16", "fused_attention": True}
-ON_ISLAND = {"wan_gbps": 1.0, "syncer_gbps": 0.0}
+ON_ISLAND = {"wan_gbps": 0.7, "syncer_gbps": 0.0}
 
 
 def make_config(model, **groups):
@@ -86,7 +86,7 @@ def test_an_emulation_has_the_plans_speeds():
 
 @pytest.mark.slow
 def test_a_syncer_on_an_island_shares_its_link_and_pays_egress(boxes):
-  apart = assuming(boxes, wan_gbps=1.0)
+  apart = assuming(boxes, wan_gbps=0.7)
   shared, beside = (costs.make_outlook(x, Prices()) for x in (boxes, apart))
   assert beside.forecast.real_interval_steps == pytest.approx(24)
   assert shared.forecast.real_interval_steps > 36
@@ -106,7 +106,7 @@ def test_the_plan_for_two_machines():
   for shown in " ".join(text.split()), pages.plan(made, ""):
     assert "ASSUMED" in shown and "an MFU of 40% on h100:8" in shown
     assert "--mfu" in shown and "ddiloco selftest" in shown
-  assert made.syncer_cores <= 16
+  assert made.syncer_cores == 32  # 16 would lengthen H by just over 5%.
   assert made.overrides["eval.where"] == "islands"
   usd = made.budget.days * made.suggested_outlook.costs.total_usd
   assert float(made.price.split()[0].strip("$")) == pytest.approx(usd, rel=0.1)

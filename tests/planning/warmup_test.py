@@ -43,7 +43,7 @@ def test_a_run_near_the_store_has_the_whole_warm_up():
 
 
 def test_the_first_merges_are_planned_with_four_bits():
-  link = {"wan_gbps": 0.001, "sync": {"warmup_steps": 0}}
+  link = {"wan_gbps": 0.0002, "sync": {"warmup_steps": 0}}
   made, wide = predict(**link), predict(codec=INT4, **link)
   first, real = made.four_bits, wide.forecast.real_interval_steps
   assert first.real_interval_steps == real > made.forecast.real_interval_steps
