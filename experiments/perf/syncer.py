@@ -10,6 +10,7 @@ process, and is the median of five rounds after four warm-up rounds.
 A round checks four int4 updates, merges them by their gradient sizes, takes the
 default outer step, encodes it as int4, and computes all checksums. "Applying a
 stored step" decodes an int4 outer step and adds it to a fragment's parameters.
+The default codec has these four bits during its warm-up.
 
 Memory is the peak resident size of a process that holds the syncer's arrays for
 a language model in 97 fragments. The process creates a run or takes one over,

@@ -191,7 +191,7 @@ def test_a_run_without_an_intact_version(simulated, tmp_path):
     ),
     (
       [SMALL, "--config.codec.up=int8", "--round=20", "--into={new}"],
-      ["codec.up = 'int8'", "was started with 'int4'"],
+      ["codec.up = 'int8'", "was started with 'asym2'"],
     ),
     (
       [SMALL, "--config.sync.num_fragments=2", "--round=20", "--into={new}"],

@@ -22,7 +22,9 @@ SHAPES = {"matrix": (8, 20), "vector": (5,)}
 CASES = {
   "default": {},
   "rda": {"merge": {"rule": "rda"}, "outer": {"momentum": 0.5, "warmup": 2}},
-  "stochastic": {"codec": {"rounding": "stochastic"}},
+  "stochastic": {
+    "codec": {"up": "int4", "down": "int4", "rounding": "stochastic"}
+  },
   **{x: {"codec": {"up": x, "down": x}} for x in codec_names.NAMES},
 }
 
