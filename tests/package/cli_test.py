@@ -160,7 +160,7 @@ def test_a_study_ignores_a_users_config_of_the_same_path(tmp_path, monkeypatch):
   (tmp_path / "experiments/parity/config.py").write_text("raise SystemExit")
   grid = {"variant": ["int4_both"]}
   (run,) = study.runs(study.Study("", grid, []), [10**6], 1)
-  assert study.config_of(run.arguments).codec.down == "asym2"
+  assert study.config_of(run.arguments).codec.down == "int4"
 
 
 @pytest.mark.parametrize(

@@ -229,13 +229,14 @@ def test_the_limits_are_those_of_the_live_exchange():
 def test_the_flagship_has_its_true_sizes():
   sizes = sizes_lib.of_config(scenarios.flagship())
   assert sizes.model == pytest.approx(47.06e9, rel=1e-3)
-  assert max(sizes.answer) == pytest.approx(65.8e6, rel=0.02)
+  assert max(sizes.answer) == pytest.approx(34.8e6, rel=0.02)
   assert sizes.checkpoint == pytest.approx(3 * sizes.model, rel=1e-3)
   assert sizes.transfer == pytest.approx(sizes.model / 4, rel=1e-3)
 
 
 def test_computed_sizes_are_those_of_real_arrays():
-  config = small.make_config(codec={"down": "int4"}, outer={"momentum": 0.9})
+  codec = {"up": "int4", "down": "int4"}
+  config = small.make_config(codec=codec, outer={"momentum": 0.9})
   sizes, compute = sizes_lib.of_config(config), JaxCompute(config, "")
   arrays = compute.syncer_arrays(new=True)
   for p, fragment in arrays.capture().items():

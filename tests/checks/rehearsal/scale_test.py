@@ -17,7 +17,7 @@ from experiments.flagship import config as flagship
 from tests.configs import override_sgd
 from tests.launch.commands import assert_user_error, launch
 
-MODEL_BYTES, STEP_BYTES = 47.06e9, 6.25e9
+MODEL_BYTES, STEP_BYTES = 47.06e9, 3.31e9
 
 
 def make_config(**groups):
@@ -55,7 +55,8 @@ def test_the_exchange_is_the_planned_one(scaled):
   config, true = scaled.config("folder"), scaled.setting.config
   for name in ("num_fragments", "interval_steps", "overlap_steps"):
     assert getattr(config.sync, name) == getattr(true.sync, name)
-  assert (config.codec, config.outer) == (true.codec, true.outer)
+  steady = true.with_keys("codec", warmup_merges=0)
+  assert (config.codec, config.outer) == (steady.codec, true.outer)
   assert config.syncer.large == "on" and config.live.checkpoints == ""
   assert config.learners.processes == (2, 1, 1, 1)
   assert config.options["tokens"] == [x * 2048 for x in (64, 64, 128, 128)]
@@ -129,8 +130,8 @@ def test_a_run_that_cannot_work_is_refused(setting):
 
 
 def test_a_slow_link_is_rehearsed_with_the_configured_interval(setting):
-  slow = scale.make_scale(on_links(setting, 0.5), 15)
-  assert slow.forecast.real_interval_steps > STEP_BYTES / 62.5e6 / 0.809 > 96
+  slow = scale.make_scale(on_links(setting, 0.2), 15)
+  assert slow.forecast.real_interval_steps > STEP_BYTES / 25e6 / 0.809 > 96
   assert slow.config("folder").sync.interval_steps == 96
 
 

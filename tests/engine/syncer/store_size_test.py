@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import ddiloco
-from ddiloco.config import OWN_LOOP
+from ddiloco.config import OWN_LOOP, derived
 from ddiloco.engine import model_size, records
 from ddiloco.engine.compute import JaxCompute
 from ddiloco.engine.ports import run_calls
@@ -29,7 +29,7 @@ from tests.sim.small import MemoryStore, make_config
 TENSORS = [jax.ShapeDtypeStruct((512, 512), "f4")] * 24
 PARAMETERS = 24 * 512 * 512
 JOINED = place.space_full_versions(place.new_config({}), (), TENSORS)
-SIZES = of_shapes(JOINED, TENSORS, 0)
+SIZES = of_shapes(derived.widen_codecs(JOINED), TENSORS, 0)  # at their largest
 
 
 def as_joined(config):
