@@ -117,7 +117,7 @@ class _Grid(NamedTuple):
   reach: float = 0
   # The scale's sign makes the largest value negative, where the top level is.
   is_lopsided: bool = False
-  # It has the integers up to `top` during a warm-up, and no fitted scale then.
+  # It has all integers of its bits during a warm-up, and no fitted scale then.
   # In place of a key, its coder takes whether the warm-up lasts.
   warms_up: bool = False
 
@@ -187,7 +187,7 @@ def _lopsided() -> _Grid:
     return jnp.where(y < -1, below, jnp.where(y > 1.5, 3.0, 0.0))
 
   return _integers(4)._replace(
-    to_codes=to_codes, reach=6.875, is_lopsided=True, warms_up=True
+    top=5, to_codes=to_codes, reach=6.875, is_lopsided=True, warms_up=True
   )
 
 
@@ -252,26 +252,30 @@ def _quantize(
   The last block has `last` values. Stochastic rounding is right on average only
   if no value lies beyond the levels, so its scales are never fitted.
   """
-  # Beyond this scale a level would be infinite.
-  cap = _truncated(F32_MAX / np.float32(grid.top), mantissa)
+  is_warmup, key = (key, None) if grid.warms_up else (None, key)
+  first = _integers(grid.bits) if grid.warms_up else grid
+  # Beyond these scales a level would be infinite.
+  caps = [
+    _truncated(F32_MAX / np.float32(g.top), mantissa) for g in (first, grid)
+  ]
 
   def round_scale(scale: jax.Array) -> jax.Array:
     # To nearest, not up: with clipped codes the top value is off by no more
     # than half a step either way, and the steps are finer.
-    return jnp.minimum(jax.lax.reduce_precision(scale, 8, mantissa), cap)
+    rounded = jax.lax.reduce_precision(scale, 8, mantissa)
+    return jnp.minimum(rounded, choose(*caps))
 
   def choose(wide: ArrayLike, narrow: ArrayLike) -> ArrayLike:
     # A branch would make the host wait for a GPU.
     return narrow if is_warmup is None else jnp.where(is_warmup, wide, narrow)
 
-  is_warmup, key = (key, None) if grid.warms_up else (None, key)
   largest, is_negative = _find_largest(x)
   sign = 1.0
   if grid.is_lopsided:
     sign = choose(1.0, jnp.where(is_negative, 1.0, -1.0))
   is_fitted = grid.reach > 0 and key is None
   reach = grid.reach if is_fitted else grid.top
-  scale = largest * choose(np.float32(1 / grid.top), np.float32(1 / reach))
+  scale = largest * choose(np.float32(1 / first.top), np.float32(1 / reach))
   usable = (scale >= F32_TINY) & (largest <= F32_MAX)
   rounded = round_scale(scale)
   scale = choose(rounded, scale) if is_fitted else rounded
@@ -283,7 +287,7 @@ def _quantize(
   y = flushed((jnp.where(normal, x, 0.0) * unit) * inverse)
   codes = grid.to_codes(y, None if key is None else _uniform(key, x.shape))
   if grid.warms_up:
-    codes = choose(_integers(grid.bits).to_codes(y, None), codes)
+    codes = choose(first.to_codes(y, None), codes)
   codes = _pack(jnp.where(usable, codes, 0).astype(jnp.int32), grid.bits)
   if is_fitted:
     # Without the barrier, XLA's CPU compiler stores a code in 32 bits.

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from ddiloco.algo import downlink
 from ddiloco.checks.selftest import devices, record, steps, storage, suite
 from ddiloco.checks.selftest.hosts import Hosts
-from ddiloco.config import from_dict
+from ddiloco.config import derived, from_dict
 from ddiloco.engine import sizes as sizes_lib
 from ddiloco.engine.learner import arrays, trainer
 from ddiloco.live.checkpoint import Checkpoints
@@ -205,7 +205,8 @@ def test_steps_are_timed_with_rounds(tmp_path, no_codecs, monkeypatch, down):
   assert report.failed == [] and checks["checkpoint"].status != "skip"
   assert checks["probe"].status == "ok"
   assert report.with_exchange.rounds == report.with_exchange.steps > 0
-  assert len(uploads[0]) in sizes_lib.of_config(config).answer
+  first = sizes_lib.of_config(derived.widen_codecs(config))
+  assert len(uploads[0]) in first.answer
   assert list(tmp_path.iterdir()) == []
 
 
