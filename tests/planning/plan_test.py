@@ -265,6 +265,15 @@ def test_one_bit_is_offered_only_where_it_lowers_a_high_interval():
   assert followed.one_bit == make(100).one_bit == ""
 
 
+@pytest.mark.slow
+def test_a_config_with_int4_keeps_it():
+  """A run that began with it could not resume with another codec."""
+  config = large(codec={"up": "int4", "down": "int4", "rounding": "stochastic"})
+  slices = chips.parse_islands("2*v6e:4x4")
+  made = planner.make_plan(config, slices, Assumptions(2), compiling=False)
+  assert not [key for key in made.overrides if key.startswith("codec.")]
+
+
 def plan_first_run(mfu, **groups):
   return planner.make_plan(
     override_sgd(tpu.get_config("first_run").to_dict(), groups),
