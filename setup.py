@@ -73,6 +73,7 @@ setuptools.setup(
     "huggingface_hub>=0.34.0",
     "jax>=0.12.2",
     "jinja2>=3.1.6",  # Earlier releases have holes in their sandbox.
+    "matplotlib>=3.10.5",
     "ml_collections>=1.1.0",
     "ml_dtypes>=0.7.0",
     "msgspec>=0.23.0",

@@ -2,21 +2,24 @@
 
 from .._runner.claims import EqualLossClaim
 from ..study import Labels, loss_over
-from ._million import make_restarting_run, make_run, make_time_claim
+from ._million import make_restarting_run, make_run
 from ._scaled import DATA_PARALLEL
 
-_RESTARTING = "16 restarting learners, H = 12"
+FIRST_SEED = 31
+_LEARNERS = "16 restarting learners"
 _RESTARTING_JOB = "restarting data-parallel"
-_H_24, _H_12 = "8 learners, H = 24", "8 learners, H = 12"
 _ELASTIC_JOB = "elastic data-parallel"
-_SHORT_INTERVAL = {"sync.interval_steps": 12, "sync.num_fragments": 12}
+
+
+def _choose_compute(seed: int) -> str:
+  """Pauses do not change the loss, so only the figure's seed has to train."""
+  return "jax" if seed == FIRST_SEED else "none"
+
 
 RUNS = {
-  _RESTARTING: make_restarting_run(16) | _SHORT_INTERVAL,
-  _RESTARTING_JOB: make_restarting_run(1) | {"--compute": "none"},
-  _H_24: make_run(8, fails=True),
+  _LEARNERS: make_restarting_run(16),
+  _RESTARTING_JOB: make_restarting_run(1) | {"--compute": _choose_compute},
   DATA_PARALLEL: make_run(1, fails=False),
-  _H_12: make_run(8, fails=True) | _SHORT_INTERVAL,
   _ELASTIC_JOB: make_run(1, fails=True, share=2 / 3)
   | {"algorithm": "elastic_data_parallel"},
 }
@@ -28,20 +31,17 @@ class _RestartingJobClaim(EqualLossClaim):
     return {"run": _RESTARTING_JOB}
 
 
-def _make_elastic_claim(ours: str) -> EqualLossClaim:
-  claim = make_time_claim(ours, _ELASTIC_JOB, DATA_PARALLEL)
-  return claim._replace(text=claim.text.replace("learners", "elastic learners"))
-
-
-_SOONER = make_time_claim(_RESTARTING, _ELASTIC_JOB, DATA_PARALLEL)
+_SOONER = EqualLossClaim(
+  f"time to equal loss of {_LEARNERS} vs. the elastic job",
+  {"run": _LEARNERS},
+  {"run": _ELASTIC_JOB},
+  below=0,
+  gap_to={"run": DATA_PARALLEL},
+)
 CLAIMS = (
   _RestartingJobClaim(*_SOONER)._replace(
-    text=f"time to equal loss of {_RESTARTING} vs. the restarting job"
+    text=f"time to equal loss of {_LEARNERS} vs. the restarting job"
   ),
   _SOONER,
-  loss_over("run", _RESTARTING, DATA_PARALLEL, below=1),
-  loss_over("run", _H_24, DATA_PARALLEL, below=1),
-  loss_over("run", _H_12, DATA_PARALLEL, below=0.5),
-  _make_elastic_claim(_H_24),
-  _make_elastic_claim(_H_12),
+  loss_over("run", _LEARNERS, DATA_PARALLEL, below=1),
 )

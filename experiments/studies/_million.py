@@ -1,9 +1,8 @@
 """The models, schedule and runs of the headline of 1 M parameters."""
 
-from .._runner.claims import EqualLossClaim
 from ..study import Study
 from ._clusters import failing_throughout, restarting_throughout
-from ._scaled import CHIPS, FIXED_STEP, FREE_SYNC, Keys, divide
+from ._scaled import CHIPS, FREE_SYNC, Keys, divide
 from ._tiny import EVALUATION, OWN_BETAS, TINY_STUDY
 
 LENGTH = 64
@@ -61,7 +60,8 @@ def make_run(count: int, *, fails: bool, share: float = 1) -> Keys:
     "inner.learning_rate": _BASELINE_RATE if count == 1 else _RATE,
     "eval.every_rounds": steps // _EVALUATIONS + 1,
   }
-  keys |= FREE_SYNC if count == 1 else FIXED_STEP
+  if count == 1:
+    keys |= FREE_SYNC
   if fails:
     keys |= failing_throughout(steps * _STEP_S, _STEP_S, count, CHIPS)
   return keys
@@ -72,17 +72,3 @@ def make_restarting_run(count: int) -> Keys:
   work_s = _STEP_S * count_tokens(WIDTH) / (_BATCH * LENGTH)
   restarts = restarting_throughout(work_s, count, CHIPS)
   return make_run(count, fails=False) | restarts
-
-
-def make_time_claim(ours: str, elastic: str, longer: str) -> EqualLossClaim:
-  """The claim that a run reaches its loss sooner than the elastic job would.
-
-  `longer` is a data-parallel run with more tokens than that job.
-  """
-  return EqualLossClaim(
-    f"time to equal loss of {ours} vs. the elastic job",
-    {"run": ours},
-    {"run": elastic},
-    below=0,
-    gap_to={"run": longer},
-  )

@@ -12,14 +12,6 @@ DATA_PARALLEL = "data-parallel"
 
 # Data-parallel training has a fast interconnect, and uses no store.
 FREE_SYNC = {"sim.merge_s": 0.0, "sim.delay_s": 0.0}
-# The learners of the studies of restarts: RDA with a fixed momentum and H,
-# and the codecs of their published runs.
-FIXED_STEP = {
-  "recipe": "rda",
-  "sync.warmup_steps": 0,
-  "codec.up": "int4",
-  "codec.down": "int4",
-}
 
 
 def divide(batch: int, count: int) -> Keys:

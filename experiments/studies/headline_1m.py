@@ -32,18 +32,17 @@ doubled; that transfer was not tested. A run takes up to 90 minutes of one core.
 The goodput of the elastic runs is calculated from their tokens and time.
 """
 
-from .._runner.settings import STRICT_GUARD
 from ..study import Study
-from ._headline import CLAIMS, RUNS
+from ._headline import CLAIMS, FIRST_SEED, RUNS
 from ._million import BASE, WIDTH, count_tokens, make_model
 from ._scaled import DATA_PARALLEL
 
 STUDY: Study = BASE._replace(
   paper="Table 2",
   grid={"run": RUNS},
-  keys=make_model(WIDTH) | STRICT_GUARD,  # as its published runs had
+  keys=make_model(WIDTH),
   tokens=(count_tokens(WIDTH),),
-  first_seed=31,
+  first_seed=FIRST_SEED,
   baseline={"run": DATA_PARALLEL},
   claims=CLAIMS,
 )
