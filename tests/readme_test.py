@@ -11,7 +11,7 @@ from ddiloco import configs
 from ddiloco.config import Config, faults, from_dict
 from ddiloco.config.types import Exit
 from ddiloco.engine.plugins import merges
-from experiments._runner import pages
+from experiments._runner import catalogue
 from experiments.studies._ablations import machines
 from tests.engine.regression import free_config, make_world
 from tests.manual.examples import PAGES, ROOT, SITE
@@ -70,7 +70,7 @@ def read_section(page: str, title: str) -> str:
 
 def read_ablation(run: str, what: str) -> dict[int, float]:
   """A published measurement of the ablations, by seed."""
-  runs = pages.published("ablations")["runs"]
+  runs = catalogue.published("ablations")["runs"]
   return {x["seed"]: x[what] for x in runs if x["labels"]["run"] == run}
 
 
@@ -94,7 +94,7 @@ def test_the_stated_loss_follows_from_the_runs(length):
 
 @pytest.mark.parametrize("corpus", ["domains", "languages"])
 def test_the_stated_gain_on_unlike_data_follows_from_the_runs(corpus):
-  runs = pages.published("unlike")["runs"]
+  runs = catalogue.published("unlike")["runs"]
   losses = {(x["labels"]["run"], x["seed"]): x["loss"] for x in runs}
   gain = statistics.mean(
     1 - losses[f"{corpus}, learners", seed] / losses[f"{corpus}, DP", seed]
@@ -105,7 +105,7 @@ def test_the_stated_gain_on_unlike_data_follows_from_the_runs(corpus):
 
 
 def test_the_stated_machines_follow_from_the_runs():
-  rows = machines.list_rows(pages.published("ablations"))
+  rows = machines.list_rows(catalogue.published("ablations"))
   (median,) = (row[1] for row in rows if row[0] == "defaults")
   stated = f"equals {median} of its eight machines"
   assert stated in read_section("README.md", "Results")

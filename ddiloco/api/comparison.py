@@ -40,7 +40,7 @@ from ddiloco.config.sources import merge
 from ddiloco.config.types import SECOND_NS
 from ddiloco.live.run import workdir as workdir_lib
 from ddiloco.loop.place import changed, fit_fragments
-from ddiloco.report import line_charts
+from ddiloco.report import svg_charts
 from ddiloco.report.workdir import read_evaluations
 from ddiloco.sim import train
 from ddiloco.sim.clock import EPOCH_NS
@@ -341,7 +341,7 @@ def compare(
     sides["alone"] = make_alone(sides["data-parallel"], size)
     results = {name: simulate_quietly(name, x) for name, x in sides.items()}
   curves = {name: curve for name, (_, curve) in results.items()}
-  plot = line_charts.draw_lines(curves, "simulated time, s", "held-out loss")
+  plot = svg_charts.draw_lines(curves, "simulated time, s", "held-out loss")
   decoupled, data_parallel, alone = (run for run, _ in results.values())
   return Comparison(decoupled, data_parallel, plot, alone)
 

@@ -28,7 +28,7 @@ from ddiloco.config.types import Exit
 from ddiloco.live import activity as activity_lib
 from ddiloco.live.children import PARENT_VARIABLE, STOP_S
 from ddiloco.live.run import workdir as workdir_lib
-from ddiloco.report import folders, line_charts
+from ddiloco.report import folders, svg_charts
 from ddiloco.report import run as run_lib
 from ddiloco.report.tables import Tables, make_tables
 from ddiloco.store import errors
@@ -94,7 +94,7 @@ def _draw_losses(curves: Mapping[str, LossCurve], title: str) -> str | None:
     if count := len(points):
       shown = np.linspace(0, count - 1, min(count, _POINTS_MAX)).astype(int)
       lines[name] = points[shown].tolist()
-  return line_charts.draw_lines(lines, "tokens", title) if lines else None
+  return svg_charts.draw_lines(lines, "tokens", title) if lines else None
 
 
 def simulate(

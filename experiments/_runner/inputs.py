@@ -53,6 +53,10 @@ _READ_BYTES_MAX = 1 << 30
 _LIBRARY_FOLDERS = frozenset(["site-packages", "dist-packages"])
 
 
+class Scaled(int):
+  """A length for a study's own budget, which another budget stretches."""
+
+
 class DrawnFaults(str):
   """A script of random failures, for a run whose length is only estimated."""
 

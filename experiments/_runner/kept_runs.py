@@ -152,6 +152,7 @@ def _compare(
     if key not in keys.KEYS or key in old.keys() & new.keys()
   }
   pairs.pop("recipe", None)  # It only chooses the values of other keys.
+  pairs.pop("eval.every_rounds", None)  # Evaluations do not affect training.
   changes = {key: pair for key, pair in pairs.items() if pair[0] != pair[1]}
   has_other_inputs = (
     first["code_version"] == code_version() and first["told"] != today.told
@@ -242,17 +243,3 @@ def list_changes(results: Results) -> dict[Point, str]:
   points = results.get("settings", {}).get("points", ())
   changed = (point for point in points if point.get("changes"))
   return {_point(x["labels"]): describe(x["changes"]) for x in changed}
-
-
-def list_releases(results: Results) -> dict[Point, str]:
-  """Names each point's releases; empty if the points are all alike in that."""
-  found: dict[Point, set[str]] = {}
-  for run in results["runs"]:
-    found.setdefault(_point(run["labels"]), set()).add(name_release(run))
-  changed = list_changes(results)
-  if len(set().union(*found.values())) == 1 and not changed:
-    return {}
-  return {
-    point: " and ".join(sorted(names)) + ", other settings" * (point in changed)
-    for point, names in found.items()
-  }

@@ -25,10 +25,7 @@ _CLUSTERS = {
 
 # By study: the displayed name of an axis or a label.
 NAMES: Mapping[str, Mapping[str, str]] = {
-  "headline_1m": {
-    "8 learners, H = 24": "8 elastic learners, H = 24",
-    "8 learners, H = 12": "8 elastic learners, H = 12",
-  },
+  "own_script": {"unlike data": "non-IID data"},
   "finetune": {
     "trained": "pretraining",
     "decoupled": "4 learners",

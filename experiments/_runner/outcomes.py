@@ -31,12 +31,16 @@ def read_joining(
 
 
 def read_curve(workdir: pathlib.Path) -> dict[str, list[list[float]]]:
-  """Returns simulated seconds and losses, if the run evaluated on its way.
+  """Returns simulated seconds, losses and tokens, if it evaluated on its way.
 
   The evaluation of the initial parameters is left out.
   """
   curve = [
-    [round((x["unix_ns"] - EPOCH_NS) / SECOND_NS, 1), round(x["loss"], 4)]
+    [
+      round((x["unix_ns"] - EPOCH_NS) / SECOND_NS, 1),
+      round(x["loss"], 4),
+      x["tokens"],
+    ]
     for x in _read_evaluations(workdir)
   ]
   return {"curve": curve} if len(curve) > 1 else {}

@@ -1,81 +1,135 @@
-"""The findings that open the list of studies, and its headings."""
+"""Writes the published pages, with a list of all studies and a guide."""
 
-from collections.abc import Iterable
+import json
+import pathlib
 
-FINDINGS = """\
-Losses are held-out losses, and ± is a 95% interval over seeds. Learners have
-[the adaptive step](../../docs/how-to/settings.md#the-outer-step), and merge
-every H = 24 steps after [a warm-up](../../docs/protocol.md#the-warm-up), unless
-a page says otherwise. A page lists the runs that were measured with other
-settings than its command gives them.
+from . import catalogue, pages, tables
+from . import claims as claims_lib
+from .verdicts import FAILS, HOLDS, LATE, MISSING, NOISE, is_late, judge
 
-1. **Eight learners come close to tuned data-parallel AdamW.** At 1 M
-   parameters and equal tokens, they end [0.3% ± 0.8 behind](headline_1m.md),
-   although only they have failures. Those learners are elastic: they continue
-   without a failed slice, which only simulated learners can. The gap is larger
-   in [a short run](ablations.md) or with [more learners](restarts_tuning.md).
-   The learners at 1 M parameters had the step of `recipe=rda`.
-2. **Failures cost much less time than in data-parallel training.** If both
-   sides restart, 16 learners with H = 12 reach the same loss in
-   [82% ± 3 less time](headline_1m.md). Their goodput is 68% against 12%.
-   Restarts take 120 s, which a large model on a slow link exceeds.
-3. **The lead over an elastic job, which needs no restart, is not established.**
-   Those learners take [13% ± 15 less time](headline_1m.md). The eight
-   elastic learners take 27% ± 10 less, and 31% ± 4 less with H = 12.
-   [Muon](ablations.md) lowers a smaller data-parallel model's loss by 2%. The
-   same gain at 1 M parameters would outweigh that lead.
-4. **Your own script usually gains from more learners.** On a transformer, eight
-   learners equal [7.4 data-parallel machines](ablations.md#machines), and
-   [unlike data](unlike.md) costs four learners nothing. None of
-   [33 drawn scripts](own_script.md) with like data ends over 0.2% worse than
-   alone. Of 42 with unlike data, eight end over 2% worse, by up to 19%.
-5. **Some of the paper's ablations appear at 0.27 M parameters.** RDA and the
-   grace window [help](ablations.md), and four bits are enough. Parity with
-   data-parallel training and the collapse at two bits do not appear.
-6. **Slow links cost learners far less speed than data-parallel training.** That
-   was [measured](geo.md) with H = 96. The learners were 11% and 16% slower than
-   without a limit, but both intervals include zero.
-7. **Latency costs loss.** If a store request takes as long as one step, eight
-   learners with the adaptive step end a run of 400 steps
-   [5.1% behind](ablations.md) data-parallel training, instead of 0.7%.
-8. **The guard leaves healthy training alone, but a faulty loop can spoil it.**
-   On [60 healthy runs](ordinary.md), the guard costs nothing on average, and at
-   most 2.6%. In [nine drawn runs](drawn_faults.md), huge or non-finite values
-   and a diverging program cost at most 1.1%. Other faults cost up to 15% in
-   programs and 51% in loops, or 6% with the strict keys.
-9. **It can fine-tune.** Two live learners reach
-   [97% of AdamW's gain](smollm2.md) on SmolLM2-135M, with a standard error of
-   2 points. That is one seed, on 37,000 tokens, with `merge.rule=rda`. With
-   LoRA and all defaults, they end [0.3% below](own_script.md) AdamW.
-10. **A learner sends a quarter of torchft's bytes, but costs its host more.**
-    In [one run with stand-in steps](../perf/README.md#peer_hosts), the host
-    with the active syncer sends about 1.5 times as many as torchft. A host
-    uses 1 to 5.6 times the CPU time, 3 to 7.5 times as much to start, and
-    more memory. The pause between steps is 0.35 times torchft's for
-    SmolLM2-135M, and 0.38 times for its adapters. No GPU was measured.
-11. **A run of 12 B parameters has only been rehearsed, scaled down.** With a
-    stand-in for the model and [links of 2 Gbit/s](../flagship/README.md), all
-    tokens are merged, and a killed learner is back after 5 minutes. That shows
-    nothing about loss.
+CANNOT = "cannot be tested here"
+UNTESTED = {  # claims that need billions of parameters, by paper item
+  "Tables 2 to 12": "text and vision benchmarks match data-parallel training",
+  "Table 12": "a model of 2 B parameters has no gap in long runs",
+  "Table 14, Figure 7": "there is no gap at 5 and 9 B parameters",
+}
+_GUIDE = (
+  "\nThe [guide to these pages](README.md#how-to-read-the-pages) explains the "
+  "symbols, the columns and the hardware.\n"
+)
+_INTRODUCTION = """\
+These are results for small models on CPUs. Each page opens with its findings.
+To look up a table or figure of the paper, use [its index](paper.md).
+[The benchmarks](../perf/README.md) compare speed and memory with torchft, and
+[the flagship](../flagship/README.md) rehearses a run of 12 B parameters.
+"""
+_HOW_TO_READ = f"""
+## How to read the pages
+
+Tables, figures and sections are those of {pages.PAPER},
+unless another paper is named.
+
+**"A" vs. "B"** is the percentage by which A's value exceeds B's, compared seed
+by seed. For a loss, a negative figure means that A is better. The **gap** is
+that percentage for learners and data-parallel training.
+
+M is the number of learners, and K the quorum. P is the number of fragments, H
+the steps between two merges of a fragment, and tau the steps that a round may
+take. After a number, M means million. The
+[glossary](../../docs/explanation/glossary.md) explains the other terms.
+
+| column | meaning |
+| --- | --- |
+| tokens merged | The share of the trained tokens that reached the global \
+model. |
+| updates per round | The mean number of updates that a round merged. |
+| rounds per step | The rounds, divided by the most steps of any learner. |
+| upload, download | The traffic of all learners together. |
+| simulated time | The run's length on the simulated cluster, with start-up. |
+| goodput | The share of the chips' time that they spent in inner steps. \
+A step on fewer slices counts in proportion. |
+| time to rejoin | The time from a learner's restart to its first merge. |
+| steps lost in rejoining | That time in steps, less the H steps that the \
+paper allows. |
+| updates refused | The share of the judged updates that were outliers. |
+| core minutes | The CPU time of the whole study. "over" means that some runs \
+did not record theirs. |
+
+An empty cell was not recorded or does not apply. The raw results hold every run
+and its settings, some under shorter labels than the pages show. Learners have
+ddiloco's defaults unless a page says otherwise.
+
+**Data.** Unless a page says otherwise, the models are byte-level decoders that
+train on State of the Union addresses. The preset `dense_tiny` has 0.1 M
+parameters, and `dense_small` has 0.8 M. Keys such as `model.width` override a
+preset. The training text has 11.4 M tokens, so longer runs repeat it.
+
+**Hardware.** All studies ran on two shared CPU cores, of an AMD EPYC or an
+Intel Xeon. Except in the runs of SmolLM2, time is simulated, so the machine
+affects only the core minutes and floating-point rounding.
+
+**Other studies.** `ddiloco study --list` also names a few studies that have no
+published results.
 """
 
-_OTHERS = "Which settings matter?"
-_QUESTIONS = {
-  "What does my own script gain?": "own_script",
-  "How close is it to data-parallel training?": "ablations headline_1m",
-  "What if the learners read unlike data?": "unlike",
-  "What do unequal speeds and slow links cost?": (
-    "geo paper_joining participation"
-  ),
-  "What does a faulty learner cost?": "drawn_faults ordinary",
-  "Can it fine-tune?": "smollm2",
-}
+
+def index() -> str:
+  """The page with a row for each study, and a guide to their pages."""
+  rows, states, late, single = [], [], [], []
+  for name in filter(catalogue.published, catalogue.names()):
+    (study, docstring), results = (
+      catalogue.load(name),
+      catalogue.published(name),
+    )
+    own = []
+    for claim in study.claims:
+      measured, state = judge(results, claim)
+      own.append(state)
+      late += [state] * is_late(results, claim)
+      single += [state] * ("one seed" in measured)
+    states += own
+    link, title = f"[{name}]({name}.md)", docstring.strip().splitlines()[0]
+    counts = (own.count(x) or "" for x in (HOLDS, FAILS, NOISE))
+    rows.append((link, title, *counts, catalogue.cost(results)))
+  head = "study", "question", "hold", "fail", "undecided", "core minutes"
+  untested = "".join(f"- {item}: {what}.\n" for item, what in UNTESTED.items())
+  return (
+    f"# All studies and their claims\n\n{_INTRODUCTION}\n"
+    f"{tables.table(head, rows)}\n## Claims\n\n"
+    f"Of {len(states)} claims, {states.count(HOLDS)} hold, "
+    f"{states.count(FAILS)} fail, {states.count(NOISE)} are undecided and "
+    f"{states.count(MISSING)} have not been run.\n"
+    "Each study's page has its claims, and "
+    "`ddiloco study --list NAME` prints them.\n\n"
+    "A claim holds if its whole 95% confidence interval meets the bound, and "
+    "fails if none of it does. Otherwise it has\ntoo few seeds, and its page "
+    "says on which side of the bound the mean lies. That is no evidence of "
+    "agreement.\n\n"
+    f"Of the claims that hold, {single.count(HOLDS)} compare runs of one seed, "
+    "which gives no interval, so they may be due to chance.\n"
+    f'The mark "{LATE}" is on {len(late)} claims, of which '
+    f"{late.count(HOLDS)} hold.\nSuch a bound was first written down with its "
+    "result or later, so the verdict is weak evidence. So are those of\n"
+    "[participation](participation.md), whose bounds were chosen with earlier "
+    "results known.\n\n"
+    f"These claims of the paper {CANNOT}:\n\n{untested}{_HOW_TO_READ}"
+  )
 
 
-def group_by_question(names: Iterable[str]) -> dict[str, list[str]]:
-  """Sorts studies under headings. Those that none lists come last."""
-  groups: dict[str, list[str]] = {x: [] for x in (*_QUESTIONS, _OTHERS)}
-  for name in names:
-    found = (x for x, own in _QUESTIONS.items() if name in own.split())
-    groups[next(found, _OTHERS)].append(name)
-  return {question: own for question, own in groups.items() if own}
+def _register() -> str:
+  """The claims of all studies as JSON, whose history a test can follow."""
+  studies = []
+  for name in catalogue.names():
+    study, _ = catalogue.load(name)
+    claims = (json.dumps(claims_lib.record(x)) for x in study.claims)
+    studies.append(f'"{name}": [\n' + ",\n".join(claims) + "\n]")
+  return "{" + ",\n".join(studies) + "}\n"
+
+
+def write_published_pages(folder: pathlib.Path) -> None:
+  """Writes the pages of the published results, except the paper's index."""
+  for name in catalogue.names():
+    if results := catalogue.published(name):
+      pages.write(name, results, folder, _GUIDE)
+  (folder / "README.md").write_text(index(), "utf-8")
+  (folder / "claims.json").write_text(_register(), "utf-8")

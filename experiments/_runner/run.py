@@ -49,17 +49,22 @@ from .. import study
 from ..studies._ablations import arms, own_config, tuning
 from ..studies._paper import QUICK_TOKENS
 from . import (
+  catalogue,
   claims,
+  columns,
   corpora,
   differences,
+  figures,
   inputs,
   kept_runs,
   pages,
   run_keys,
   study_file,
+  verdicts,
 )
 from . import disk as disk_lib
 from . import failures as failures_lib
+from . import overview as overview_lib
 from . import settings as settings_lib
 from .jobs import outputs, running
 from .output import places
@@ -83,7 +88,10 @@ FIRST_SEED = flags.DEFINE_integer(
   "first_seed", None, "The first seed; default: the study's own.", lower_bound=0
 )
 TOKENS = flags.DEFINE_list(
-  "tokens", [], "Token budget of each run, or a list of budgets."
+  "tokens",
+  [],
+  "Token budget of each run, or a list of budgets. A shipped study scales its "
+  "schedule to it.",
 )
 JOBS = flags.DEFINE_integer(
   "jobs",
@@ -120,14 +128,14 @@ _config_flags: list[str] = []
 def overview() -> str:
   """A line for each study with a published page, and for each of its claims."""
   lines, others = [], []
-  for name in pages.names():
-    if pages.published(name):
+  for name in catalogue.names():
+    if catalogue.published(name):
       lines.append(_describe(name))
     else:
       others.append(name)
   lines.append(_describe(_PAPER))
-  lines.append(f"{pages.CANNOT}:")
-  lines += [f"  {what} [{item}]" for item, what in pages.UNTESTED.items()]
+  lines.append(f"{overview_lib.CANNOT}:")
+  lines += [f"  {what} [{item}]" for item, what in overview_lib.UNTESTED.items()]
   lines.append(
     f"Without a published page (see --list NAME): {', '.join(others)}"
   )
@@ -138,17 +146,17 @@ def _describe(name: str) -> str:
   """A line for a shipped study, and one for each of its claims."""
   if name == _PAPER:
     return f"{_PAPER}: runs {', '.join(items.STUDIES)}"
-  of, docstring = pages.load(name)
-  results = pages.published(name)
-  minutes = pages.cost(results)
+  of, docstring = catalogue.load(name)
+  results = catalogue.published(name)
+  minutes = catalogue.cost(results)
   cost = f"{minutes} minutes of a core" if minutes else ""
   about = ", ".join(filter(None, (of.paper, cost)))
   lines = [f"{name}: {docstring.strip().splitlines()[0]} [{about}]"]
   for claim in of.claims:
-    measured, state, _ = pages.assess(results, claim)
-    if pages._is_late(results, claim):
-      measured = f"{measured}; {pages._LATE}"
-    told = f"{claim.text}: {pages.bound(claim)}"
+    measured, state, _ = verdicts.assess(results, claim)
+    if verdicts.is_late(results, claim):
+      measured = f"{measured}; {verdicts.LATE}"
+    told = f"{claim.text}: {verdicts.bound(claim)}"
     lines.append(f"  {state:25}  {told}{measured and f' ({measured})'}")
   return "\n".join(lines)
 
@@ -229,14 +237,14 @@ def _make_folder(folder: pathlib.Path) -> pathlib.Path:
 
 
 def _run_study(name: str, output: places.Output) -> list[failures_lib.Failures]:
-  of, docstring = pages.load(name)
+  of, docstring = catalogue.load(name)
   if QUICK.value:
     of = _shorten(name, of)
   if FIRST_SEED.value is not None:
     of = of._replace(first_seed=FIRST_SEED.value)
   about: dict[str, Any] = {}
   ended: list[failures_lib.Failures] = []
-  if _has_own_settings() or arms.are_given(of):
+  if _has_own_settings() or _is_resized(name) or arms.are_given(of):
     made = _adapt_ablations(name, of)
     if _TUNE.value:
       made = _tune(name, made, output, ended)
@@ -254,10 +262,13 @@ def _run_study(name: str, output: places.Output) -> list[failures_lib.Failures]:
   if of.live and _RAY.value:
     print(f"{name} runs on this machine, not on Ray.", file=sys.stderr)
   if study_file.is_path(name) and not of.live:
-    study_file.check_labels(of, study.runs(of, of.tokens, 1), pages._COLUMNS)
+    study_file.check_labels(of, study.runs(of, of.tokens, 1), columns.COLUMNS)
   wanted = [] if of.live else _plan(of)
   if ONLY.value:
     of, wanted = _select(of, wanted, output.folder)
+    if not PUBLISH.value:
+      named = (run.labels for run in wanted if _is_named(run))
+      about[figures.SELECTED] = list({str(x): x for x in named}.values())
   earlier = _keep_published(name, of, wanted)
   with _locked(output, study_file.short_name(name)):
     return [*ended, _run_in(output, name, of, wanted, about, earlier)]
@@ -269,7 +280,7 @@ def _keep_published(
   """With --extend, the study's published runs that stay in its results."""
   if not EXTEND.value or QUICK.value or _has_own_settings():
     return kept_runs.Kept()
-  results = pages.published(name)
+  results = catalogue.published(name)
   obstacle = kept_runs.find_obstacle(of, results)
   if obstacle and PUBLISH.value and ONLY.value:
     raise ValueError(
@@ -295,6 +306,11 @@ def _has_own_settings() -> bool:
   return bool(_config_flags) or _TUNE.value
 
 
+def _is_resized(name: str) -> bool:
+  """Whether --tokens gives the ablations other schedules and failures."""
+  return name == "ablations" and bool(TOKENS.value)
+
+
 def _adapt_ablations(name: str, of: study.Study) -> own_config.Ablations:
   """The ablations for --config, or those that a file's arms need."""
   if study_file.is_path(name) and not arms.are_given(of):
@@ -305,7 +321,10 @@ def _adapt_ablations(name: str, of: study.Study) -> own_config.Ablations:
     )
   budgets = _read_budgets()
   if len(budgets) > 1:
-    raise ValueError("with --config, --tokens takes one budget.")
+    raise ValueError(
+      "the ablations take one budget in --tokens. Run the command once for "
+      "each, with an --output of its own."
+    )
   try:
     made = own_config.make(of, _config_flags, sum(budgets))
   except run_keys.BAD_KEYS as error:
@@ -325,7 +344,7 @@ def _tune(
 ) -> own_config.Ablations:
   """Tunes the rates of the wanted runs, and adds its failures to `ended`."""
   of, wanted = made.study, _plan(made.study)
-  study_file.check_labels(of, wanted, pages._COLUMNS)
+  study_file.check_labels(of, wanted, columns.COLUMNS)
   seed = tuning.choose_seed({run.seed for run in wanted})
   if ONLY.value:
     _, wanted = _select(of, wanted, output.folder)
@@ -350,25 +369,33 @@ def _select(
   of: study.Study, wanted: list[study.Run], folder: pathlib.Path
 ) -> tuple[study.Study, list[study.Run]]:
   """The runs that --only names, and the finished ones, which the page keeps."""
-  labels: dict[str, list[str]] = {}
   for text in ONLY.value:
-    axis, equals, label = (part.strip() for part in text.partition("="))
-    if not equals:
+    if "=" not in text:
       example = "=".join(next(iter(wanted[0].labels.items())))
       raise ValueError(
         f"--only={text}: give an axis and a label, as in "
         f"--only={shlex.quote(example)}."
       )
-    study_file.check_selects("--only", {axis: label}, wanted)
-    labels.setdefault(axis, []).append(label)
+  labels = _read_only()
+  for axis, named in labels.items():
+    for label in named:
+      study_file.check_selects("--only", {axis: label}, wanted)
   made = study._made(folder).keys() | _reusable().keys()
-  selected = [
-    run
-    for run in wanted
-    if all(run.labels[axis] in labels[axis] for axis in labels)
-    or (run.told, run.seed) in made
-  ]
+  selected = [x for x in wanted if _is_named(x) or (x.told, x.seed) in made]
   return of._replace(tuned="") if of.tuned in labels else of, selected
+
+
+def _read_only() -> dict[str, list[str]]:
+  """The labels that --only names on each axis."""
+  labels: dict[str, list[str]] = {}
+  for text in ONLY.value:
+    axis, _, label = (part.strip() for part in text.partition("="))
+    labels.setdefault(axis, []).append(label)
+  return labels
+
+
+def _is_named(run: study.Run) -> bool:
+  return all(run.labels[axis] in x for axis, x in _read_only().items())
 
 
 def _announce(of: study.Study, wanted: list[study.Run]) -> None:
@@ -415,7 +442,7 @@ def _run_in(
   folder, short = output.folder, study_file.short_name(name)
   head = {"command": _command(name), **about}
   if EXTEND.value and ONLY.value and (earlier.runs or PUBLISH.value):
-    head["command"] = pages.published(name)["command"]  # It makes all runs.
+    head["command"] = catalogue.published(name)["command"]  # It makes all runs.
   if QUICK.value:
     head["quick"] = True
   if wanted:
@@ -430,7 +457,7 @@ def _run_in(
     progress = _simulate(name, of, wanted, output, earlier, failures)
   with contextlib.ExitStack() as stack:
     if PUBLISH.value:  # That takes seconds, so it is not done after each run.
-      stack.callback(index.publish, pages.RESULTS)
+      stack.callback(index.publish, catalogue.RESULTS)
     stack.callback(progress.close)  # An error ends the jobs too.
     for made in progress:
       runs = earlier.add_to(of, made)
@@ -440,7 +467,7 @@ def _run_in(
       (folder / f"{short}.json").write_text(text, "utf-8")
       pages.write(name, json.loads(text), folder)
       if PUBLISH.value:
-        (pages.RESULTS / f"{name}.json").write_text(text, "utf-8")
+        (catalogue.RESULTS / f"{name}.json").write_text(text, "utf-8")
       output.save(first_stages, may_wait=True)
   output.save()
   return failures
@@ -523,7 +550,7 @@ def _explained(error: Exception) -> str:
 
 def _reusable() -> dict[tuple[str, int], Kept]:
   """With --extend, the published runs by cache key and seed."""
-  published = map(pages.published, pages.names()) if EXTEND.value else ()
+  published = map(catalogue.published, catalogue.names()) if EXTEND.value else ()
   return {
     (run["told"], run["seed"]): run
     for results in filter(None, published)
@@ -536,7 +563,7 @@ def _explain_extend(
   name: str, of: study.Study, wanted: list[study.Run]
 ) -> None:
   """Says why published runs will be repeated, if none of them can be kept."""
-  results = pages.published(name)
+  results = catalogue.published(name)
   if not (
     QUICK.value or _has_own_settings() or kept_runs.find_obstacle(of, results)
   ):
@@ -572,11 +599,11 @@ def _fixed_claims(
 ) -> list[dict[str, Any]]:
   """The claims that were stated before their runs could decide them."""
   # Studies that share a folder share runs, so all their claims are noted now.
-  for other in () if study_file.is_path(name) else pages.names():
-    for claim in pages.load(other)[0].claims:
+  for other in () if study_file.is_path(name) else catalogue.names():
+    for claim in catalogue.load(other)[0].claims:
       claims.first_stated(folder, other, claim)
   made, reusable = study._made(folder), earlier.index(wanted) | _reusable()
-  published = pages.published(name) or {}
+  published = catalogue.published(name) or {}
   finished = [(-math.inf, kept) for kept in earlier.runs]
   for run in wanted:
     if kept := reusable.get((run.told, run.seed)):
@@ -588,7 +615,7 @@ def _fixed_claims(
   for claim in of.claims:
     stated_s = claims.first_stated(folder, study_file.short_name(name), claim)
     known = {"runs": [kept for ended_s, kept in finished if ended_s < stated_s]}
-    is_open = pages.judge(known, claim)[1] == pages.MISSING
+    is_open = verdicts.judge(known, claim)[1] == verdicts.MISSING
     if is_open or claims.is_fixed(published, claim):
       fixed.append(claims.record(claim))
   return fixed
@@ -777,7 +804,7 @@ def main(argv: list[str]) -> None:
   """Lists the studies, runs one, or makes the pages of all."""
   _shipped.prepare_imports()
   if LIST.value:
-    named = [x for x in argv[1:] if x in (*pages.names(), _PAPER)]
+    named = [x for x in argv[1:] if x in (*catalogue.names(), _PAPER)]
     print("\n".join(map(_describe, named)) or overview())
     return
   is_own = _has_own_settings() or any(map(study_file.is_path, argv[1:]))
@@ -809,7 +836,7 @@ def main(argv: list[str]) -> None:
   except KeyboardInterrupt:
     leave("Stopped. The same command goes on from here.", Exit.STOPPED)
   if PUBLISH.value:
-    index.publish(pages.RESULTS)
+    index.publish(catalogue.RESULTS)
 
 
 def _usage_problem(names: list[str]) -> str:
@@ -834,9 +861,9 @@ def _usage_problem(names: list[str]) -> str:
   if len(names) > 1 or not (names or PUBLISH.value):
     return "name one study, or a study's file; --list shows them all"
   for name in names:
-    if not study_file.is_path(name) and name not in (*pages.names(), _PAPER):
+    if not study_file.is_path(name) and name not in (*catalogue.names(), _PAPER):
       return (
-        f"no study {name!r}; there are {', '.join(pages.names())}. `paper` "
+        f"no study {name!r}; there are {', '.join(catalogue.names())}. `paper` "
         "runs those of the paper. The name of a study's file ends in .py."
       )
     is_shipped = not study_file.is_path(name)

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from ddiloco.planning.goodput import CHIPS, ROWS, Row
 
-from .._runner import pages
+from .._runner import tables
 
 FAR = 5.0  # points
 # Table 1 of the paper, %: a line for each of `ROWS`, a number for each size.
@@ -82,7 +82,7 @@ def report(rows: Rows, made_with: str) -> str:
         table.setdefault(cell.kind, [cell.kind]).append(number)
     lines += [f"Simulated {what} in %, with the paper's in parentheses:", ""]
     head = ["chips", *(f"{n:,}" for n in CHIPS)]
-    lines.append(pages.table(head, table.values()))
+    lines.append(tables.table(head, table.values()))
   far = [cell for cell in every if abs(cell.error) > FAR]
   worst = max(every, key=lambda cell: abs(cell.error))
   rule = max(rule_of_thumb(rows), key=lambda item: abs(item[2]))

@@ -55,7 +55,7 @@ With PyTorch it is elapsed time, and the floor is one copy and one addition of
 a fragment. With JAX it is the thread's CPU time, and the floor is one jitted
 call on all tensors. Added memory is the peak resident size of the loop's
 process while it joins and trains, less what it held before. The comparison with
-release 0.10.0 needs the git history, or `--baseline=CHECKOUT`.
+the last release needs the git history, or `--baseline=CHECKOUT`.
 
 **The PyTorch loop misses its bound of 3 on two cores.** The syncer needs more
 than both, so H triples, and the scaling triples each step's fixed cost too. The
@@ -104,7 +104,6 @@ _SHAPES = {
   "small": Shape(30, 32, 1, 96, 256),
   "tiny": Shape(2, 16, 1, 32, 256, rows=2),
 }
-_RELEASE = "0.10.0"
 
 _KINDS = flags.DEFINE_list(
   "kinds", None, f"Of {', '.join(KINDS)}; default: all that are installed."
@@ -131,9 +130,7 @@ _ROWS = flags.DEFINE_integer(
 _LIMIT_S = flags.DEFINE_float(
   "limit_s", None, "Time after which it gives up; default: 465 s on a GPU."
 )
-_BASELINE = flags.DEFINE_string(
-  "baseline", "", f"Checkout to compare with; by default, release {_RELEASE}."
-)
+_BASELINE = flags.DEFINE_string("baseline", "", _baseline.HELP)
 
 _NEEDS = {
   "torch": ("torch",),
@@ -424,7 +421,11 @@ def _measure_pause(
     ratio *= ours.counted / ours.interval
     yield Target(f"{title}: the same, scaled by the counted H", ratio)
     if baseline:
-      other = "the other checkout" if _BASELINE.value else f"release {_RELEASE}"
+      other = (
+        "the other checkout"
+        if _BASELINE.value
+        else f"release {_baseline.RELEASE}"
+      )
       theirs = _time_pause(bench, library, baseline)
       yield _tabulate_pause(f"the same with {other}", theirs)
       name = f"{title}: added memory, relative to {other}"
@@ -456,9 +457,7 @@ def _measure(folder: pathlib.Path) -> Iterator[Target | Table]:
   baseline = ""
   if "memory" in pauses:
     (folder / "release").mkdir()
-    baseline = str(
-      _baseline.find(_BASELINE.value, folder / "release", _RELEASE)
-    )
+    baseline = str(_baseline.find(_BASELINE.value, folder / "release"))
   limit_s = _LIMIT_S.value or (_GPU_LIMIT_S if _has_gpu() else math.inf)
   with contextlib.closing(_Bench(folder, limit_s)) as bench:
     if baseline or "torch" in pauses:

@@ -9,7 +9,7 @@ step, encodes it as int4, and computes all checksums.
 
 The rounds take turns with one thread that copies the fragment. Figures are
 medians of nine turns, after three warm-up turns. To test a change, the command
-also times the round of another checkout, or else that of release 0.9.0.
+also times the round of another checkout, or else that of the last release.
 
 The share of the figures is the CPU time of the cosines and the outer step's
 norm, taken alone, over that of a round, which includes them.

@@ -18,7 +18,7 @@ from absl import app, flags
 from ddiloco.engine.version import code_version
 from ddiloco.live.run.workdir import cores
 from ddiloco.report import folders
-from experiments._runner.pages import table
+from experiments._runner.tables import table
 
 OUTPUT = flags.DEFINE_string("output", "", "File for the results, as JSON.")
 PUBLISH = flags.DEFINE_bool(
@@ -27,6 +27,7 @@ PUBLISH = flags.DEFINE_bool(
 HERE = pathlib.Path(__file__).parent
 # The order of the page's first sections.
 _FIRST = "accelerator", "peer_hosts", "large_host", "peers", "cores"
+_BASELINE = re.compile(r"baseline|\brelease \d")
 
 
 class Target(NamedTuple):
@@ -130,13 +131,12 @@ def _tabulate(results: dict[str, Any], columns: tuple[str, ...]) -> str:
 
 def _drop_baseline(results: dict[str, Any]) -> dict[str, Any]:
   """The results without the rows that compare them with an earlier release."""
-  return results | {
-    "targets": [x for x in results["targets"] if "baseline" not in x["name"]],
-    "tables": [
-      [row for row in rows if row[0] != "baseline"]
-      for rows in results["tables"]
-    ],
-  }
+  targets = [x for x in results["targets"] if not _BASELINE.search(x["name"])]
+  tables = [
+    [row for row in rows if not _BASELINE.search(str(row[0]))]
+    for rows in results["tables"]
+  ]
+  return results | {"targets": targets, "tables": tables}
 
 
 def _describe_results(path: pathlib.Path) -> str:
@@ -156,8 +156,7 @@ def page() -> str:
     "# Speed\n\n"
     "Unless a table names a GPU, these figures are from two logical CPUs. The "
     "machines\nare shared, so times differ by up to a quarter between runs.\n\n"
-    "Each section names the machine and the version of the code. `cores` and\n"
-    "`training` used JAX 0.10.2, which is older than the required one. The\n"
+    "Each section names the machine and the version of the code. The\n"
     "[glossary](../../docs/explanation/glossary.md) explains the terms.\n"
   ]
   files: dict[str, list[pathlib.Path]] = {name: [] for name in _FIRST}

@@ -1,5 +1,6 @@
 """The models, schedule and runs of the headline of 1 M parameters."""
 
+from .._runner.inputs import Scaled
 from ..study import Study
 from ._clusters import failing_throughout, restarting_throughout
 from ._scaled import CHIPS, FREE_SYNC, Keys, divide
@@ -44,8 +45,8 @@ def make_linear_decay(tokens: int) -> Keys:
   """The keys of a rate that falls to 1% during the last 70% of a run."""
   return {
     "inner.schedule": "wsd",
-    "inner.warmup": tokens // 50,
-    "inner.cooldown": tokens * 7 // 10,
+    "inner.warmup": Scaled(tokens // 50),
+    "inner.cooldown": Scaled(tokens * 7 // 10),
     "inner.final_fraction": 0.01,
   }
 
@@ -58,7 +59,7 @@ def make_run(count: int, *, fails: bool, share: float = 1) -> Keys:
   keys |= {
     "more_tokens": share - 1,
     "inner.learning_rate": _BASELINE_RATE if count == 1 else _RATE,
-    "eval.every_rounds": steps // _EVALUATIONS + 1,
+    "eval.every_rounds": Scaled(steps // _EVALUATIONS + 1),
   }
   if count == 1:
     keys |= FREE_SYNC

@@ -1,26 +1,14 @@
 """Which learning rates suit the base run of the ablations?
 
 A model of 0.27 M parameters trains on 13 tokens per parameter with AdamW, as
-eight learners or as one data-parallel job. "RDA" is the paper's method, and
-"average" the same with the plain average. Their outer momentum of 0.7 was not
-tuned at this size. This seed serves only for tuning.
+eight learners or as one data-parallel ("DP") job. "RDA" is the paper's method,
+and "average" the same with the plain average. This seed serves only for tuning.
 
-| run of [ablations](ablations.md) | inner rate | outer rate |
-| --- | --- | --- |
-| RDA | 0.002 | 0.6 |
-| average | 0.002 | 1.2 |
-| defaults | 0.004 | 1, the default |
-| data-parallel | 0.008 | |
-| data-parallel, Muon | 0.016 | |
-| data-parallel on 4 of 8 machines | 0.004 | |
-
-These are the best rates, with one exception. The average keeps RDA's inner
-rate, so that only the outer step differs, although 0.004 ends 0.2% lower. Other
-numbers of learners, models and lengths were not tuned. Four machines were tried
-with only two rates, and smaller jobs take theirs.
-
-Muon's momentum is 0.95, or AdamW's 0.781, which is better. Learners with Muon
-take the rate and the momentum of that data-parallel ("DP") job.
+The ablations take the best of these rates, with one exception: the average
+keeps RDA's inner rate, so that only the outer step differs. Learners with Muon
+take the rate and the momentum of the data-parallel job, and jobs on fewer than
+four machines take the rate of four. The outer momentum of 0.7, other numbers of
+learners, other models and other lengths are not tuned.
 """
 
 from ._ablations.runs import INNER_RATE, OUTER_RATE

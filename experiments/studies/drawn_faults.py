@@ -4,17 +4,19 @@ Each seed draws a fault and a run from
 `experiments/studies/_workloads/faults.py`: wrong steps, noise or a damaged
 optimizer state, which begins at once or creeps in, on one of 2 to 8 learners,
 and possibly after an outage or a restart or on a slow store. About a third of
-the seeds have unlike data. The faulty learner reports its loss and its learning
+the seeds have non-IID data. The faulty learner reports its loss and its learning
 rate. The run is compared with one in which that learner leaves when the fault
 begins. The models' losses have different units, so only their ratios mean
-anything. The settings below are those of the first seed.
+anything.
 
 Each fault runs without a guard, with the defaults, and with the strict keys
 `sync.outlier_factor=20` and `sync.peer_factor=3`. In the runs "loop", the guard
 treats the learners as it treats joined loops: they take no probes, and they are
-never dismissed. The runs "gross" have the defaults and another fault: values
+never dismissed. The runs "gross" have the defaults and another fault: updates
 that are not finite, huge noise or, in a program, steps that diverge. The guard
 was not tuned on these seeds.
+
+Findings:
 
 **The defaults contain the gross faults**, which cost at most 1.1%. **They let a
 loop's other faults through**, and those cost up to 51%. This is each seed's

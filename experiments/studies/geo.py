@@ -11,23 +11,10 @@ this model takes as many steps as copying 12 B parameters takes at 5 Gbit/s with
 steps of 0.84 s. The learners' steps are slowed fourfold, so that two cores are
 enough for all of them. The data-parallel steps are not slowed.
 
-On the slow links, the learners are over 100 times as fast as the data-parallel
-job. Without a limit, they are six times as fast. The paper reports a factor of
-more than 10 to 20, and calls its comparison contrived.
-
-The published runs used two idle cores of a Xeon at 2.0 GHz, a constant H of 96,
-RDA without outer momentum, and an inner learning rate of 0.001. Each seed is a
-repetition.
-
-**The learners were 6% to 26% slower on the slow links than without a limit.**
-Three repetitions cannot tell whether the cost exceeds 10%. The learners did not
-wait: synchronization took about 2 ms per step on every link. Their steps took
-longer, on cores that also run the store, the links and the checkpoints. The
-slow links are measured later in the same run, so the study cannot separate
-their cost from a drift in the machine's speed.
-
-The slow links did not raise H: there are at least the configured 0.25 rounds
-per step. Here that column divides by the mean of the learners' steps.
+Each seed is a repetition. The slow links are measured later in the same run, so
+the study cannot separate their cost from a drift in the machine's speed. The
+column "rounds per step" divides by the mean of the learners' steps. The paper
+reports a factor of more than 10 to 20, and calls its comparison contrived.
 
 The study needs Linux, root, iproute2 and an otherwise idle machine. If it is
 interrupted, it starts again from the beginning.

@@ -4,7 +4,7 @@ A PyTorch loop computes its updates and each version's change in the background,
 and on a GPU it runs one step ahead of its device. Either can delay a version by
 about a step. This study adds a whole step to every download, in simulated time.
 
-The scripts are drawn as in [own_script](own_script.md), from seeds that nothing
+The scripts are drawn as in the study `own_script`, from seeds that nothing
 else has used. Those with one learner or with 500 merges are left out. Each loss
 is divided by that of the script alone.
 """

@@ -4,7 +4,7 @@ Each seed draws a workload from `experiments/studies/_workloads`: a small model,
 an optimizer, a schedule, what its steps report, how the learners' data and
 speeds differ, and who joins or leaves. It trains with the defaults, and again
 with `sync.outlier_factor=0`. The workloads' losses have different units, so
-only their ratios mean anything. The settings below are those of the first seed.
+only their ratios mean anything.
 
 In the runs "on, in loops", the guard treats the learners as it treats joined
 loops: they take no probes, and they are never restarted. The guard was not
@@ -15,10 +15,7 @@ every 24 rounds. It is the largest relative rise of the held-out loss from one
 evaluation to the next, among the last five. A loss that falls steadily has no
 noise. The claims about the worst seed subtract it from that seed's cost.
 
-Of the 60 workloads, 12 fine-tune a trained model on a task that drifts, 9 are
-solvers, and 9 have a layer that initializes itself. 15 train on a plateau or
-with a KL loss, 16 have steps that grow a thousandfold without a reported rate,
-and 14 have an idle peer.
+Findings:
 
 **On average, the guard costs nothing: -0.04% in programs and 0.00% in loops.**
 The programs' interval reaches 0.12%, so these seeds do not prove the bound of
@@ -30,6 +27,11 @@ third of the runs name a healthy learner.
   worst of them has a noise of 2%. A program's outsized updates wait for its
   probe, which changes the order of the merges. One run on a plateau measures a
   harm, has 3% of its updates refused, and loses 0.2%.
+
+Of the 60 workloads, 12 fine-tune a trained model on a task that drifts, 9 are
+solvers, and 9 have a layer that initializes itself. 15 train on a plateau or
+with a KL loss, 16 have steps that grow a thousandfold without a reported rate,
+and 14 have an idle peer.
 """
 
 from .._runner.claims import BeyondNoiseClaim

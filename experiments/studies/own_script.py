@@ -13,32 +13,36 @@ other seeds of the same generator, and on a transformer.
   *gain* is how far that lowers the held-out loss.
 - **joined** has the defaults of `ddiloco.join`, except for 4 fragments instead
   of 24. It runs in simulated time, and the guard treats its learners as loops.
-  The published runs had the strict guard, which was the default then.
 
-Each loss is divided by that of the script alone. Scripts whose learners read
-unlike data, such as different alphabets, are a group of their own, from seeds
-that no tuning has used. The **seven hard scripts** have unlike data too, and
-end worse than alone if the merge has no weights. The weights were tuned on
-them. With like data, the bounds on the mean loss are that merge's results.
+Each loss is divided by that of the script alone. Scripts with non-IID data,
+such as a different alphabet for each learner, are a group of their own, from
+seeds that no tuning has used. The **seven hard scripts** have non-IID data too,
+and the merge's weights were tuned on them.
 
-**With like data, none of the 33 scripts with several learners ends more than
+The last seed has the shipped LoRA example on SmolLM2-135M-Instruct, which needs
+the extra `torch`. Two live learners take about 100 steps each. The references
+are the same `Trainer` alone and with twice the batch.
+
+Findings:
+
+**With IID data, none of the 33 scripts with several learners ends more than
 0.2% worse than alone.** The median is 9% better. A share of the gain is no
 share of the machines; [the ablations](ablations.md#machines) count those.
 
-**With unlike data, the 42 fresh scripts end 3.8% above data-parallel training
-on average**, which misses the bound of 3%. They are 6% better than alone on
+**With non-IID data, 42 scripts end 3.8% above data-parallel training on
+average**, which misses the bound of 3%. They are 6% better than alone on
 average, but eight are over 2% worse, by up to 19%. The two worst have two
 learners, one of which restarts. Most other large gaps have slow requests.
 
-One learner differs from its script by rounding, and by int4's error in the last
-merge, here by at most 0.02%. A high learning rate can amplify that: changing
-the last bits of the rate moves one script alone by 3%. Avoid a rate that is
-barely stable, because the outer step can turn it into a spike of the loss.
+A lone simulated learner ends within 0.02% of its script, and a live one returns
+[its script's own bits](../../docs/reference/join.md). Avoid a learning rate
+that is barely stable, because the outer step can turn it into a loss spike.
+With LoRA, the learners end 0.7% below the `Trainer` alone, and 0.3% below the
+one with twice the batch.
 
-The study's last seed has the shipped LoRA example on SmolLM2-135M-Instruct,
-which needs the extra `torch`. Two live learners have all defaults, and take
-about 100 steps each. The references are the same `Trainer` alone and with twice
-the batch. The learners end 0.7% below the first, and 0.3% below the second.
+These runs had int4 throughout and the strict guard. Seven scripts are long
+enough to reach today's two bits, and two of them, with an unstable GRPO loss,
+spike under today's defaults. They end 7% and 291% above their published losses.
 """
 
 from ..study import Study

@@ -13,13 +13,13 @@ max(0, 4 c - H) steps if a copy takes c: none up to c = 6, and at c = 24 as many
 as the 3 c for which data-parallel training stops. We count in the same way, and
 the bounds are the paper's values, or one step where it has none.
 
-The other learners keep their speed. Even where no step counts as lost, the new
-learner contributes nothing until it has rejoined; the table gives that time.
+Findings:
 
 On slow links, a learner rejoins in the time of about two copies. It loses fewer
 steps than in the paper, because it receives [reduced
 moments](../../docs/explanation/large_models.md#reduced-moments) and catches up
-with compressed outer steps.
+with compressed outer steps. The other learners keep their speed. Even where no
+step counts as lost, the new learner contributes nothing until it has rejoined.
 """
 
 from ..study import Claim, loss_over

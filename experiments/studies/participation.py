@@ -16,6 +16,8 @@ otherwise. The clusters differ as follows:
 - Learners of different speeds take 1, 1.3, 1.7 and 2.5 times as long for a
   step.
 
+Findings:
+
 One slow uplink makes the run raise H for all learners. That keeps the merged
 share high, at the cost of fewer merges.
 

@@ -5,6 +5,8 @@ each `model.compute_dtype`. The parameters, the optimizer's state and all long
 sums are float32 in both. A CPU emulates bfloat16, and may keep more digits
 between operations than an accelerator does.
 
+Findings:
+
 bfloat16 ends 0.3% above float32 on average. The seeds differ by more than
 that, so three of them cannot show whether it is behind at all.
 """

@@ -1,18 +1,19 @@
 """Is the derived learning rate within a factor of two of the best one?
 
-It is, narrowly. At each width, twice the derived rate is the best of five, and
+The quickstart's three learners train decoders of two layers and three widths.
+Each width runs with the derived rate, and with a quarter, a half, twice and
+four times that rate. If the loss rises alike on both sides of the best rate, a
+rate is within a factor of two of it exactly if it beats both a quarter and four
+times itself. The runs are short and have small batches, so they do not test how
+the rate rises with the batch. The rule was not tuned on this seed.
+
+Findings:
+
+It is, narrowly. At each width, twice [the derived
+rate](../../docs/how-to/settings.md#the-learning-rate) is the best of five, and
 the derived rate ends 0.2% to 0.8% above it. Half of it costs about 5%. At
 width 64, four times the rate is level with the derived one, so that claim holds
-by less than one seed can show. These runs are short and have small batches, so
-they do not test how the rate rises with the batch.
-
-The quickstart's three learners train decoders of two layers and three widths.
-Each width runs with [the derived
-rate](../../docs/how-to/settings.md#the-learning-rate), and with a quarter, a
-half, twice and four times that rate. If the loss rises alike on both sides of
-the best rate, a rate is within a factor of two of it exactly if it beats both a
-quarter and four times itself. The rule was chosen before these runs, and
-without this seed.
+by less than one seed can show.
 """
 
 from ..study import Claim, Study

@@ -7,22 +7,14 @@ baseline is PyTorch's AdamW in one process. It has the batch of both learners
 together, the same schedule and at least as many tokens. Neither side is tuned.
 
 The learners have `merge.rule=rda` and `sync.warmup_steps=0`, so each merged
-update is applied as it is. [A run with LoRA](own_script.md) has the defaults.
+update is applied as it is. The study `own_script` has the defaults.
 
 Each export is loaded in `transformers`, and measured on 64 held-out sequences
 in float32. The gain is the fall of that loss, in nats per token. The baseline's
 weights are not rounded to bfloat16.
 
-**The learners reach 97% of the baseline's gain.**
-Resampling the held-out sequences gives that share a standard error of
-2 percentage points, and there is one seed. The default export in bfloat16 loses
-nothing measurable.
-
-**With int4 in both directions and a killed learner, they reach 95%.**
-Learner 1 gets SIGKILL at round 60, and rejoins 51 s later with its peer's
-reduced optimizer state. That run cannot separate the cost of the kill from that
-of `codec.down=int4`. Both shares are within one standard error of the claims'
-bound.
+A second run has int4 in both directions. Its learner 1 gets SIGKILL at round
+60, and rejoins with its peer's reduced optimizer state.
 
 These settings differ from the config's, to suit two CPU cores:
 `data.sequence_length=128`, `learners.batch_size=1`, `stop.tokens=36864`,
@@ -30,9 +22,7 @@ These settings differ from the config's, to suit two CPU cores:
 own evaluator measures only two sequences, at the start and at the end.
 
 The peak memory is the largest sum of the resident memory of a run's processes,
-sampled twice a second. The published runs used two cores of a Xeon at 2.0 GHz,
-and `GLIBC_TUNABLES=glibc.malloc.hugetlb=1`, which saves page faults. The study
-needs `pip install '.[test,torch]'`.
+sampled twice a second. The study needs `pip install '.[test,torch]'`.
 """
 
 from ..study import Claim, Study

@@ -1,10 +1,10 @@
-"""What does it cost if each learner reads other data?
+"""What does non-IID data cost?
 
-The model of the [ablations](ablations.md), with 0.27 M parameters, takes 490
+The model of the ablations, with 0.27 M parameters, takes 490
 steps on a corpus of four equally large parts. "DP" is data-parallel AdamW on
 the mixed data. "learners" are four learners with ddiloco's defaults, each of
 which reads one part and has a quarter of the batch. The held-out loss covers
-all four parts. Both sides were [tuned on another seed](unlike_tuning.md).
+all four parts. The study `unlike_tuning` tuned both sides on seed 9.
 
 - **domains** has English speeches, other speeches in Cyrillic letters,
   generated Python code and a generated table of numbers. A step has 32
@@ -13,6 +13,8 @@ all four parts. Both sides were [tuned on another seed](unlike_tuning.md).
   Russian, Japanese and Persian. A step has 16 sequences, and a run makes 1.6
   passes. This corpus needs
   `pip install --no-deps django==5.2.20 sphinx==8.2.3 wagtail==7.0.10`.
+
+Findings:
 
 **The learners end 0.3% below DP on the domains, which is within the noise, and
 1.2% below it on the languages.** Only DP's betas and warm-up were tuned. That

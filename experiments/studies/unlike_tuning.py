@@ -1,15 +1,11 @@
-"""Which settings suit the runs on unlike data?
+"""Which settings suit the runs on non-IID data?
 
-The runs are those of [the study of unlike data](unlike.md), on a seed that
+The runs are those of the study `unlike`, on a seed that
 serves only for tuning. Data-parallel AdamW ("DP") first tries three learning
 rates. At the best one, it tries a longer warm-up and other betas, one change at
 a time. A warm-up is a share of the run. The learners take the warm-up of 15%
 and ddiloco's betas, and try three or four rates.
-
-For DP, the rate 0.008 is best on both corpora. The best betas are 0.8 and 0.95
-on the domains, and 0.6 and 0.99 on the languages. The longer warm-up gains
-nothing. The learners' best rates are 0.012 and 0.006. One seed decides, so
-small differences may be noise.
+One seed decides, so small differences may be noise.
 """
 
 from ._scaled import TUNING_SEED

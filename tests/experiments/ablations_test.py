@@ -1,8 +1,7 @@
-"""The study of the paper's ablations: its runs, its verdicts and its plot."""
+"""The study of the paper's ablations: its runs and its verdicts."""
 
 import json
 import math
-from xml.etree import ElementTree
 
 import pytest
 
@@ -11,7 +10,7 @@ from ddiloco.engine import loading
 from ddiloco.loop import place
 from ddiloco.planning import goodput
 from experiments import study
-from experiments._runner import kept_runs, pages, settings
+from experiments._runner import catalogue, kept_runs, pages, settings, verdicts
 from experiments._runner.paper import effects
 from experiments.studies import _clusters
 from experiments.studies._ablations import machines
@@ -32,45 +31,19 @@ def make_results(**percents):
 @pytest.mark.parametrize(
   "sign, percents, verdict",
   [
-    (effects.EQUAL, [-0.1, 0.0, 0.1], pages.HOLDS),
-    (effects.EQUAL, [0.10, 0.11, 0.12], pages.FAILS),
-    (effects.EQUAL, [-1.0, 0.0, 1.0], pages.NOISE),
-    (effects.EQUAL, [0.0], pages.NOISE),
-    (effects.HIGHER, [5.0], pages.NOISE),
-    (effects.HIGHER, [0.10, 0.11, 0.12], pages.HOLDS),
-    (effects.HIGHER, [-0.1, 0.1, 0.2], pages.NOISE),
-    (effects.LOWER, [0.10, 0.11, 0.12], pages.FAILS),
+    (effects.EQUAL, [-0.1, 0.0, 0.1], verdicts.HOLDS),
+    (effects.EQUAL, [0.10, 0.11, 0.12], verdicts.FAILS),
+    (effects.EQUAL, [-1.0, 0.0, 1.0], verdicts.NOISE),
+    (effects.EQUAL, [0.0], verdicts.NOISE),
+    (effects.HIGHER, [5.0], verdicts.NOISE),
+    (effects.HIGHER, [0.10, 0.11, 0.12], verdicts.HOLDS),
+    (effects.HIGHER, [-0.1, 0.1, 0.2], verdicts.NOISE),
+    (effects.LOWER, [0.10, 0.11, 0.12], verdicts.FAILS),
   ],
 )
 def test_an_effect_is_judged_by_its_direction(sign, percents, verdict):
   claim = effects.contrast("Table 1", "other", "base", sign, "A finding.")
-  assert pages.judge(make_results(other=percents), claim)[1] == verdict
-
-
-def test_one_plot_has_each_effect_beside_the_papers_finding(tmp_path):
-  results = make_results(**{"2 bits": [1.9, 2.0, 2.1]})
-  diverged = {"labels": {"run": "1 bit"}, "seed": 0, "diverged": True}
-  results["runs"].append(diverged)
-  pages.write("ablations", results, tmp_path)
-  (plot,) = tmp_path.glob("*.svg")
-  texts = [x.text for x in ElementTree.parse(plot).findall("{*}text")]
-  first = texts.index("Table 10: 2 bits vs. base")
-  assert texts[first:] == [
-    "Table 10: 2 bits vs. base",
-    "The paper's loss rises by 32%.",
-    "+2.00 ± 0.25",
-    "Table 10: 1 bit vs. base",
-    "The paper's loss rises by 83%.",
-    "diverged",
-  ]
-  assert "not run" not in texts
-  assert (tmp_path / "ablations.md").read_text("utf-8").count("![") == 1
-
-
-def test_one_run_alone_is_plotted_by_its_loss(tmp_path):
-  pages.write("ablations", make_results(), tmp_path)
-  plot = (tmp_path / "ablations.svg").read_text("utf-8")
-  assert plot.count("<circle") == 3 and "not run" not in plot
+  assert verdicts.judge(make_results(other=percents), claim)[1] == verdict
 
 
 def test_a_page_names_the_runs_without_traffic_figures():
@@ -89,13 +62,15 @@ def test_a_page_says_if_the_size_of_the_text_is_an_estimate():
 
 
 def test_every_table_has_a_claim_on_seeds_that_were_not_tuned_on():
-  items = {x.text.partition(":")[0] for x in pages.load("ablations")[0].claims}
+  items = {
+    x.text.partition(":")[0] for x in catalogue.load("ablations")[0].claims
+  }
   assert items >= {f"Table {x}" for x in range(2, 13)}
   assert not list_seeds("ablations") & list_seeds("ablations_tuning")
 
 
 def test_the_run_defaults_has_the_outer_step_and_codecs_of_join():
-  of = pages.load("ablations")[0]
+  of = catalogue.load("ablations")[0]
   only = of._replace(grid={"run": {"defaults": of.grid["run"]["defaults"]}})
   (run,) = study.runs(only, of.tokens, 1)
   ours, joined = study.config_of(run.arguments), place.new_config({})
@@ -106,7 +81,7 @@ def test_the_run_defaults_has_the_outer_step_and_codecs_of_join():
 
 def test_the_published_runs_of_the_papers_method_have_its_settings():
   """They had the strict guard, which must not have acted in any of them."""
-  of, results = pages.load("ablations")[0], pages.published("ablations")
+  of, results = catalogue.load("ablations")[0], catalogue.published("ablations")
   assert of.grid["run"]["base"]["algorithm"] == "paper"
   strict = of._replace(keys={**of.keys, **settings.STRICT_GUARD})
   changed = kept_runs.list_changes(kept_runs.note_changes(strict, results))

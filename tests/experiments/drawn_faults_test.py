@@ -11,7 +11,7 @@ from ddiloco.config import from_dict
 from ddiloco.engine.learner.guard import LossProbe
 from ddiloco.engine.learner.step_checks import MergedStep
 from ddiloco.sim import world
-from experiments._runner import pages
+from experiments._runner import catalogue
 from experiments.studies import drawn_faults
 from experiments.studies._workloads import draws, faults
 from experiments.studies._workloads.draws import Workload
@@ -51,7 +51,7 @@ def test_the_seeds_draw_every_kind_of_case():
 
 
 def read_published():
-  kept = pages.published("drawn_faults")["runs"]
+  kept = catalogue.published("drawn_faults")["runs"]
   return {(x["labels"]["learner"], x["seed"]): x for x in kept}
 
 

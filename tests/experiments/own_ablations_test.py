@@ -10,7 +10,7 @@ import pytest
 
 from ddiloco.config import Config, ConfigError, faults
 from experiments import study
-from experiments._runner import kept_runs, pages, settings
+from experiments._runner import catalogue, kept_runs, settings
 from experiments.studies import ablations
 from experiments.studies._ablations import base_run, models, own_config
 from tests.experiments.study_command_test import ROOT, commands
@@ -64,7 +64,7 @@ def test_our_config_gives_the_published_study():
 
 def test_the_published_runs_have_the_settings_of_todays_study():
   """Or else their page names the difference."""
-  results = pages.published("ablations")
+  results = catalogue.published("ablations")
   results = kept_runs.note_changes(ablations.STUDY, results)
   common = results["settings"]["common"]
   for point in results["settings"]["points"]:

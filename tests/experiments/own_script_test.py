@@ -2,7 +2,7 @@
 
 import pytest
 
-from experiments._runner import pages
+from experiments._runner import verdicts
 from experiments._runner.claims import MedianGainClaim
 from experiments.studies._own_script import arms, drawn, scripts
 
@@ -36,8 +36,8 @@ def test_the_median_gain_leaves_out_seeds_without_a_gain():
   claim = MedianGainClaim(
     "", {"x": "ours"}, {"x": "all"}, gap_to={"x": "alone"}, above=75
   )
-  verdict = pages.judge({"runs": runs}, claim)
-  assert verdict == ("50% (median of 3 seeds)", pages.FAILS)
+  verdict = verdicts.judge({"runs": runs}, claim)
+  assert verdict == ("50% (median of 3 seeds)", verdicts.FAILS)
 
 
 @pytest.mark.slow

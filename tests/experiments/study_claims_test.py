@@ -7,8 +7,8 @@ import subprocess
 
 import pytest
 
+from experiments._runner import catalogue, pages, verdicts
 from experiments._runner import claims as claims_lib
-from experiments._runner import pages
 
 ROOT = pathlib.Path(__file__).parents[2]
 RESULTS = "experiments/results"
@@ -138,9 +138,9 @@ def test_a_shallow_clone_is_checked_as_far_as_it_goes(tmp_path):
 def test_a_page_marks_a_claim_that_changed_after_its_run(
   monkeypatch, change, is_late
 ):
-  of, text = pages.load("precision")
-  results, claim = pages.published("precision"), of.claims[0]
+  of, text = catalogue.load("precision")
+  results, claim = catalogue.published("precision"), of.claims[0]
   assert claims_lib.is_fixed(results, claim)
   changed = of._replace(claims=[claim._replace(**change)])
-  monkeypatch.setattr(pages, "load", lambda name: (changed, text))
-  assert (pages._LATE in pages.page("precision", results)) == is_late
+  monkeypatch.setattr(catalogue, "load", lambda name: (changed, text))
+  assert (verdicts.LATE in pages.page("precision", results)) == is_late

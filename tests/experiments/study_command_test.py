@@ -13,7 +13,7 @@ import pytest
 
 from ddiloco.config.schema import flatten
 from ddiloco.report.workdir import read_config
-from experiments._runner import pages
+from experiments._runner import verdicts
 from experiments.study import config_of
 from tests.live import processes
 
@@ -197,7 +197,7 @@ def test_timed_studies_share_runs_and_remember_their_claims(tmp_path):
   assert "calm \\| again" in first[1] and "One seed (seed 3)" in first[1]
   for code, text in again, edited, shared:
     assert code == 0 and "runs to do" not in text, text
-  assert pages._LATE not in first[1] + again[1] and pages._LATE in edited[1]
+  assert verdicts.LATE not in first[1] + again[1] and verdicts.LATE in edited[1]
   # Its run has the name of another study's, which stays.
   assert rejected[0] == 2 and "runs/b/calm.3" in rejected[1], rejected[1]
 
@@ -217,8 +217,10 @@ def test_timed_studies_share_runs_and_remember_their_claims(tmp_path):
 
   # With these results as the published ones, --extend has nothing to run.
   (tmp_path / "out/c.json").rename(tmp_path / "out/precision.json")
-  publish = "import pathlib\nfrom ddiloco._experiments._runner import pages\n"
-  publish += "pages.RESULTS = pathlib.Path('out')"
+  publish = (
+    "import pathlib\nfrom ddiloco._experiments._runner import catalogue\n"
+  )
+  publish += "catalogue.RESULTS = pathlib.Path('out')"
   extend = "first/c.py --output=new --extend"
   ((code, text),) = commands(tmp_path, extend, before=publish)
   assert code == 0 and "runs to do" not in text and "| paused | 1 |" in text
@@ -234,13 +236,13 @@ def test_timed_studies_share_runs_and_remember_their_claims(tmp_path):
 @pytest.mark.soak
 def test_extend_says_why_it_repeats_runs_of_other_code(tmp_path):
   # A finished run in the first one's place stops the study before any is made.
-  first = tmp_path / "out/runs/16_restarting_learners,_H_=_12.31"
+  first = tmp_path / "out/runs/16_restarting_learners.31"
   for name in "study", "summary":
     other = {"told": "other", "code_version": "0.0.1+abc"}
     first.mkdir(parents=True, exist_ok=True)
     write(first / f"{name}.json", json.dumps(other))
   ((code, text),) = commands(tmp_path, "headline_1m --output=out --extend")
-  assert "cannot reuse 18 published runs of headline_1m" in text
+  assert "cannot reuse 12 published runs of headline_1m" in text
   assert "made with other code (0.6.0+" in text
   assert code == 1 and ".31 was made by ddiloco 0.0.1+abc, but this is" in text
 

@@ -1,12 +1,10 @@
-"""What a study keeps of a run's evaluations and joins, and how it draws it."""
+"""What a study keeps of a run's evaluations and joins."""
 
 import json
-from xml.etree import ElementTree
 
 import pytest
 
 from ddiloco.config import Config
-from ddiloco.report import line_charts
 from ddiloco.sim.clock import EPOCH_NS
 from experiments import study
 from experiments._runner import inputs, outcomes
@@ -25,20 +23,11 @@ def test_a_curve_needs_an_evaluation_between_the_start_and_the_end(tmp_path):
   found = []
   for seconds, loss in (1, 5.5), (10, 3.0), (20, 2.0):
     line = {"unix_ns": EPOCH_NS + seconds * 10**9, "loss": loss}
+    line["tokens"] = 8 * seconds
     with (tmp_path / "eval.jsonl").open("a") as file:
       print(json.dumps(line), file=file)
     found.append(outcomes.read_curve(tmp_path))
-  assert found == [{}, {}, {"curve": [[10, 3.0], [20, 2.0]]}]
-
-
-def test_points_lie_at_their_ticks_and_names_stay_text():
-  lines = {"<a> & b": [(1000, 1), (2000, 3), (5000, 5)]}
-  chart = ElementTree.fromstring(line_charts.draw_lines(lines, "", ""))
-  texts = {x.text: x.attrib for x in chart.findall("{*}text")}
-  middle = chart.findall("{*}circle")[1].attrib
-  assert (middle["cx"], middle["cy"]) == (texts["2,000"]["x"], texts["3"]["y"])
-  assert "<a> & b" in texts
-  assert "circle" in line_charts.draw_lines({"one point": [(0, 0)]}, "", "")
+  assert found == [{}, {}, {"curve": [[10, 3.0, 80], [20, 2.0, 160]]}]
 
 
 @pytest.mark.soak

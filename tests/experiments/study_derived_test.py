@@ -1,7 +1,7 @@
 """A user's study that is made from a shipped one means the same."""
 
 import pytest
-from ddiloco._experiments._runner import pages
+from ddiloco._experiments._runner import catalogue, verdicts
 
 from ddiloco._experiments import study
 
@@ -14,19 +14,19 @@ def restore_search_path(tmp_path, monkeypatch):
 def derive(folder, name):
   path = folder / "mine.py"
   path.write_text(f"from experiments.studies.{name} import STUDY\n")
-  return pages.load(str(path))[0]
+  return catalogue.load(str(path))[0]
 
 
 @pytest.mark.parametrize(
   "name", ["ablations", "headline_1m", "ordinary", "own_script"]
 )
 def test_its_claims_have_the_same_values_and_verdicts(tmp_path, name):
-  results = pages.published(name)
-  ours, shipped = derive(tmp_path, name), pages.load(name)[0]
+  results = catalogue.published(name)
+  ours, shipped = derive(tmp_path, name), catalogue.load(name)[0]
   for claim, original in zip(ours.claims, shipped.claims, strict=True):
     assert type(claim) is not type(original)
-    assert pages.assess(results, claim) == pages.assess(results, original)
-    assert pages.bound(claim) == pages.bound(original)
+    assert verdicts.assess(results, claim) == verdicts.assess(results, original)
+    assert verdicts.bound(claim) == verdicts.bound(original)
 
 
 def test_its_runs_may_end_before_their_drawn_faults(tmp_path):

@@ -1,11 +1,14 @@
 """`ddiloco study --extend` with the published runs of an earlier release."""
 
 import json
+import re
 import shutil
 
 import pytest
 
-from experiments._runner import kept_runs, pages
+from ddiloco.loop import place
+from experiments import study
+from experiments._runner import catalogue, kept_runs, pages, points
 from tests.experiments.study_command_test import commands
 
 pytestmark = pytest.mark.slow
@@ -14,7 +17,7 @@ pytestmark = pytest.mark.slow
 RELEASE = """
 import pathlib, ddiloco
 ddiloco.__version__ = {version!r}
-from ddiloco._experiments._runner import pages
+from ddiloco._experiments._runner import catalogue
 from ddiloco._experiments import study
 from ddiloco._experiments._runner.paper import index
 from ddiloco._experiments.studies import precision
@@ -31,7 +34,7 @@ def execute(folder, wanted, *_, **__):
     )
 
 study.execute, index.publish = execute, lambda folder: None
-pages.RESULTS = pathlib.Path("published")
+catalogue.RESULTS = pathlib.Path("published")
 arms = {{
   "plain": {{}},
   "failing": {{"faults": lambda seed: f"at {{seed + 1}}s kill learner 1"}},
@@ -104,9 +107,9 @@ def test_a_new_arm_is_published_beside_the_marked_earlier_ones(folder):
   after = read(folder)
   assert all(x | {"kept": True} in after["runs"] for x in before["runs"])
   assert after["command"] == before["command"]
-  assert "| plain | 3 | 2.0000 | 0.8.0 |" in text
-  assert "| added | 2 | 2.0000 | 0.9.0 |" in text
-  assert "other settings" not in text
+  assert "| plain | 3 | 2.0000 |" in text and "| added | 2 | 2.0000 |" in text
+  assert "Earlier releases made 9 of these 11 runs" in text
+  assert "(now " not in text
 
 
 def test_runs_with_other_settings_are_never_averaged(folder):
@@ -118,13 +121,13 @@ def test_runs_with_other_settings_are_never_averaged(folder):
   # A second command still knows what the kept arm was measured with.
   again = run(folder, f"{EXTEND} --only=run=failing --seeds=1", change)
   for page in text, again:
-    assert "| coded | 3 | 2.0000 | 0.8.0, other settings |" in page
-    assert "| coded | `inner.eps=1e-08` (now 1e-06) |" in page
+    assert "| coded | 3 | 2.0000 |" in page
+    assert 'The runs of "coded" had `inner.eps=1e-08` (now 1e-06).' in page
     assert "the runs also differ in: inner.eps 1e-08 vs. 1e-06" in page
-    assert "| plain | 1 | 2.0000 | 0.9.0 |" in page
+    assert "| plain | 1 | 2.0000 |" in page
   assert list_runs(folder, "coded") == old(0, 1, 2)
   assert list_runs(folder, "failing") == new(0) + old(1, 2)
-  assert "| failing | 3 | 2.0000 | 0.8.0 and 0.9.0 |" in again
+  assert "| failing | 3 | 2.0000 |" in again and "made 5 of these 7" in again
 
 
 def test_without_only_the_missing_and_the_changed_runs_are_made(folder):
@@ -140,7 +143,7 @@ def test_a_special_key_counts_as_a_setting(folder):
   change = "arms['coded']['--compute'] = 'none'"
   for _ in range(2):
     text = run(folder, f"{EXTEND} --only=run=plain", change)
-    assert "| coded | `--compute=''` (now none) |" in text
+    assert "\"coded\" had `--compute=''` (now none)." in text
 
 
 def test_a_claim_that_kept_runs_decide_is_late(folder):
@@ -165,19 +168,31 @@ def test_a_part_is_not_published_if_the_rest_would_be_lost(tmp_path):
   assert read(tmp_path) == before
 
 
-def test_the_headlines_command_gives_the_settings_that_were_measured():
-  page = pages.page("headline_1m", pages.published("headline_1m"))
-  assert "`outer.name=sgd`" in page and "other settings" not in page
+def test_the_headlines_learners_have_the_defaults():
+  of, results = (
+    catalogue.load("headline_1m")[0],
+    catalogue.published("headline_1m"),
+  )
+  changed = kept_runs.list_changes(kept_runs.note_changes(of, results))
+  learners = (("run", "16 restarting learners"),)
+  assert (
+    learners in points.by_point(results, "loss") and learners not in changed
+  )
+  ours = study.config_of(study.runs(of, of.tokens, 1)[0].arguments)
+  joined = place.new_config({})
+  assert (ours.outer, ours.merge, ours.codec) == (
+    joined.outer,
+    joined.merge,
+    joined.codec,
+  )
+  for key in "interval_steps", "warmup_steps", "outlier_factor", "peer_factor":
+    assert getattr(ours.sync, key) == getattr(joined.sync, key)
 
 
 def test_the_page_compares_kept_runs_with_the_study_of_today(monkeypatch):
-  (of, text), results = pages.load("ablations"), pages.published("ablations")
-  results["runs"][0]["kept"] = True
-  rows = pages.page("ablations", results).splitlines()
-  guard = "`sync.outlier_factor=20` (now 1000), `sync.peer_factor=3` (now 0)"
-  differing = [x for x in rows if x.startswith("| base | ") and "(now " in x]
-  assert differing == [f"| base | {guard} |"]
+  (of, text), results = catalogue.load("rates"), catalogue.published("rates")
+  assert "`inner.eps" not in pages.page("rates", results)
   changed = of._replace(keys={"inner.eps": 1e-6})
-  monkeypatch.setattr(pages, "load", lambda name: (changed, text))
-  row = f"| base | {guard}, `inner.eps=1e-08` (now 1e-06) |"
-  assert row in pages.page("ablations", results)
+  monkeypatch.setattr(catalogue, "load", lambda name: (changed, text))
+  page = pages.page("rates", results)
+  assert re.search(r"of 15 rows had .*`inner.eps=1e-08` \(now 1e-06\)", page)

@@ -12,7 +12,7 @@ import pytest
 from ddiloco.config import ConfigError
 from ddiloco.config import derived as derived_lib
 from experiments import study
-from experiments._runner import differences, pages, settings
+from experiments._runner import differences, settings, tables, verdicts
 from experiments.study import Claim
 from tests.experiments.study_command_test import ROOT, commands, source, write
 from tests.extensions.examples import EAGER
@@ -76,7 +76,7 @@ def test_the_settings_of_one_arm_stand_beside_it():
   of, configs = plan(own, keys=OWN_RULE | {"options.everywhere": 1})
   points = [({"arm": name}, config, {}) for name, config in configs.items()]
   results = {"settings": settings.record(points), "runs": []}
-  shared, _, table = pages._settings_section(of, results).partition("| run |")
+  shared, _, table = tables.write_settings(of, results).partition("| run |")
   assert "options.everywhere=1" in shared
   for name, keys in own.items():
     assert not any(f"{key}={x}" in shared for key, x in keys.items())
@@ -164,7 +164,10 @@ def test_differences_stand_beside_the_verdict_and_in_the_table():
   results["settings"] = {"points": differences.record(of, points)}
   results["runs"][1]["tokens"] = 1100
   claim = study.loss_over("arm", "own", "default", below=0)
-  for text in pages._verdict(results, claim)[1], pages.numbers(of, results):
+  for text in (
+    verdicts.describe_verdict(results, claim)[1],
+    tables.numbers(of, results),
+  ):
     assert "outer.momentum 0 vs. 0.9" in text
     assert "tokens 1,100 vs. 1,000" in text and "merge.rule" not in text
 
@@ -172,18 +175,18 @@ def test_differences_stand_beside_the_verdict_and_in_the_table():
 @pytest.mark.parametrize(
   "ours, theirs, bound, state",
   [
-    ([0.5, 0.5, None], [1, 1, 1], {"below": 0}, pages.FAILS),
-    ([None, None, None], [1, 1, 1], {"above": 1}, pages.HOLDS),
-    ([0.5, 0.5, None], [1, 1, 1], {"above": 1}, pages.NOISE),
-    ([None, None, None], [None, None, None], {"above": 1}, pages.NOISE),
-    ([0.5, 0.5, 0.5], [1, 1, None], {"below": 0}, pages.NOISE),
+    ([0.5, 0.5, None], [1, 1, 1], {"below": 0}, verdicts.FAILS),
+    ([None, None, None], [1, 1, 1], {"above": 1}, verdicts.HOLDS),
+    ([0.5, 0.5, None], [1, 1, 1], {"above": 1}, verdicts.NOISE),
+    ([None, None, None], [None, None, None], {"above": 1}, verdicts.NOISE),
+    ([0.5, 0.5, 0.5], [1, 1, None], {"below": 0}, verdicts.NOISE),
   ],
 )
 def test_a_diverged_seed_is_not_dropped_from_a_claim(
   ours, theirs, bound, state
 ):
   claim = Claim("", {"arm": "a"}, over={"arm": "b"}, **bound)
-  measured, verdict = pages.judge(results_of(a=ours, b=theirs), claim)
+  measured, verdict = verdicts.judge(results_of(a=ours, b=theirs), claim)
   assert "diverged" in measured and verdict == state
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from ddiloco.config import Config, derived
 from experiments import study
-from experiments._runner import inputs, pages, run_flags
+from experiments._runner import catalogue, inputs, pages, run_flags
 
 
 def forget():
@@ -109,7 +109,7 @@ def test_a_study_without_keys_has_the_defaults():
   [("paper_joining", 0), ("paper_scale", 0), ("learners", 6)],
 )
 def test_only_runs_of_the_defaults_keep_their_steps(name, kept):
-  of = pages.load(name)[0]
+  of = catalogue.load(name)[0]
   configs = [study.config_of(x.arguments) for x in study.runs(of, of.tokens, 1)]
   assert sum(map(derived.is_kept, configs)) == kept
 
@@ -118,5 +118,5 @@ def test_only_runs_of_the_defaults_keep_their_steps(name, kept):
   "name, has_unit", [("precision", True), ("ordinary", False)]
 )
 def test_only_the_built_in_loss_has_a_unit(name, has_unit):
-  page = pages.page(name, pages.published(name))
+  page = pages.page(name, catalogue.published(name))
   assert ("in nats per byte" in page) == has_unit

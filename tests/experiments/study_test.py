@@ -4,19 +4,20 @@ import json
 import re
 import subprocess
 import sys
+from xml.etree import ElementTree
 
 import numpy as np
 import pytest
 
 from ddiloco.config import from_dict
 from experiments import study
-from experiments._runner import claims, pages
+from experiments._runner import claims, kept_runs, catalogue, overview, pages, verdicts
 from experiments._runner import labels as labels_lib
 from experiments._runner.paper import index as paper_index
 from experiments.parity import config as parity_config
 from experiments.study import Claim
 
-STUDIES = pages.names()
+STUDIES = catalogue.names()
 
 
 def results(losses):
@@ -33,13 +34,13 @@ def test_an_interval_covers_the_mean_as_often_as_it_says():
   rng = np.random.default_rng(0)
   covered = 0
   for _ in range(400):
-    found = pages.interval(list(rng.normal(3.0, 2.0, size=4)))
+    found = verdicts.interval(list(rng.normal(3.0, 2.0, size=4)))
     covered += found.low <= 3.0 <= found.high
   assert 0.92 * 400 < covered < 0.98 * 400
 
 
 def test_one_seed_has_no_interval():
-  found = pages.interval([1.5])
+  found = verdicts.interval([1.5])
   assert (found.mean, found.low, found.high, found.n) == (1.5, 1.5, 1.5, 1)
   assert "one seed" in str(found)
 
@@ -48,22 +49,22 @@ def test_gaps_are_paired_by_seed():
   """Seeds differ by far more than the variants do."""
   baseline = {0: 1.0, 1: 2.0, 2: 4.0, 9: 7.0}
   values = {0: 1.02, 1: 2.04, 2: 4.08, 5: 1.0}
-  found = pages.gap_percent(values, baseline)
+  found = verdicts.gap_percent(values, baseline)
   assert found.n == 3
   assert found.mean == pytest.approx(2.0)
   assert found.high - found.low < 1e-9
   with pytest.raises(ValueError, match="no seed"):
-    pages.gap_percent({1: 1.0}, {2: 1.0})
+    verdicts.gap_percent({1: 1.0}, {2: 1.0})
 
 
 @pytest.mark.parametrize(
   "below, above, state",
   [
-    (2, -9, pages.HOLDS),
-    (9, 0.5, pages.HOLDS),
-    (0.7, -9, pages.FAILS),
-    (9, 2, pages.FAILS),
-    (1.1, -9, pages.NOISE),
+    (2, -9, verdicts.HOLDS),
+    (9, 0.5, verdicts.HOLDS),
+    (0.7, -9, verdicts.FAILS),
+    (9, 2, verdicts.FAILS),
+    (1.1, -9, verdicts.NOISE),
   ],
 )
 def test_a_claim_holds_if_its_whole_interval_does(below, above, state):
@@ -77,15 +78,15 @@ def test_a_claim_holds_if_its_whole_interval_does(below, above, state):
     }
   )
   claim = Claim("", {"a": "x"}, over={"a": "y"}, below=below, above=above)
-  assert pages.judge(measured, claim) == ("1.07% (0.78 to 1.35)", state)
+  assert verdicts.judge(measured, claim) == ("1.07% (0.78 to 1.35)", state)
 
 
 @pytest.mark.parametrize("below, side", [(1.5, "holds"), (0.5, "fails")])
 def test_an_undecided_claim_says_where_its_mean_lies(below, side):
   measured = results({("x", "1"): (1.0, 1.01, 1.02), ("y", "1"): (1, 1, 1)})
   claim = Claim("", {"a": "x"}, over={"a": "y"}, below=below)
-  assert pages.judge(measured, claim)[1] == pages.NOISE
-  assert pages.assess(measured, claim).verdict == f"mean {side}, too few seeds"
+  assert verdicts.judge(measured, claim)[1] == verdicts.NOISE
+  assert verdicts.assess(measured, claim).verdict == f"mean {side}, too few seeds"
 
 
 def test_a_claim_can_compare_two_gaps():
@@ -98,9 +99,9 @@ def test_a_claim_can_compare_two_gaps():
   )
   near, far, base = ({"a": x} for x in ("near", "far", "base"))
   claim = Claim("", near, over=far, gap_to=base, below=50)
-  assert pages.judge(measured, claim) == ("25.00% (25.00 to 25.00)", "holds")
+  assert verdicts.judge(measured, claim) == ("25.00% (25.00 to 25.00)", "holds")
   inverted = claim._replace(over=base, gap_to=far)
-  assert pages.judge(measured, inverted)[0] == "no gap to compare with"
+  assert verdicts.judge(measured, inverted)[0] == "no gap to compare with"
 
 
 @pytest.mark.parametrize("loss, percent", [(3, 0), (2.5, -50), (2, -75)])
@@ -113,18 +114,18 @@ def test_the_time_to_equal_loss_is_interpolated_in_log_tokens(loss, percent):
   ]
   ours, short, long = (run["labels"] for run in runs)
   claim = claims.EqualLossClaim("", ours, over=short, gap_to=long, below=0)
-  assert pages.assess({"runs": runs}, claim).mean == pytest.approx(percent)
+  assert verdicts.assess({"runs": runs}, claim).mean == pytest.approx(percent)
 
   class AtHalfTheSpeed(claims.EqualLossClaim):
     speed_of = {"a": "slow"}
 
   claim = AtHalfTheSpeed(*claim)
-  assert pages.judge({"runs": runs}, claim)[1] == pages.MISSING
+  assert verdicts.judge({"runs": runs}, claim)[1] == verdicts.MISSING
   runs.append(
     {"labels": claim.speed_of, "seed": 0, "tokens": 200, "virtual_s": 240}
   )
   halved = (100 + percent) / 2 - 100
-  assert pages.assess({"runs": runs}, claim).mean == pytest.approx(halved)
+  assert verdicts.assess({"runs": runs}, claim).mean == pytest.approx(halved)
 
 
 def test_a_sweep_goes_past_its_best_value_which_later_seeds_take():
@@ -142,7 +143,7 @@ def test_a_claim_about_runs_that_were_not_made_says_so():
   measured = results({("x", "1"): (1.0,)})
   for runs in (None, measured):
     claim = Claim("", {"a": "x"}, over={"a": "z"}, below=1)
-    assert pages.judge(runs, claim) == ("", pages.MISSING)
+    assert verdicts.judge(runs, claim) == ("", verdicts.MISSING)
 
 
 @pytest.mark.parametrize("variant", parity_config.VARIANTS)
@@ -155,8 +156,8 @@ def test_variants_of_parity_are_legal_and_train_on_the_same_batch(variant):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", STUDIES)
 def test_runs_of_a_study_are_legal_and_its_claims_are_about_them(name):
-  of, text = pages.load(name)
-  source = (pages.RESULTS / f"../studies/{name}.py").read_text("utf-8")
+  of, text = catalogue.load(name)
+  source = (catalogue.RESULTS / f"../studies/{name}.py").read_text("utf-8")
   assert len(source.partition(text)[2].splitlines()[2:]) <= 40  # below its text
   runs = study.runs(of, of.tokens, of.seeds)
   assert len({run.name for run in runs}) == len(runs)
@@ -185,18 +186,25 @@ def test_runs_of_a_study_are_legal_and_its_claims_are_about_them(name):
 
 def test_published_pages_are_made_from_the_published_results(tmp_path):
   """`ddiloco study --publish` makes them anew."""
+
+  def read(path):
+    """A picture's coordinates depend on the release of Matplotlib."""
+    if path.suffix == ".svg":
+      return [x.text for x in ElementTree.parse(path).findall(".//{*}text")]
+    return path.read_text("utf-8")
+
   paper_index.publish(tmp_path)
   shown = {x.stem for x in tmp_path.glob("*.md")} & {*STUDIES}
   assert "ablations" in shown and len(shown) <= 15
   for path in tmp_path.iterdir():
-    assert path.read_text() == (pages.RESULTS / path.name).read_text(), path
-  stored = {x.name for x in pages.RESULTS.iterdir() if x.suffix != ".json"}
+    assert read(path) == read(catalogue.RESULTS / path.name), path
+  stored = {x.name for x in catalogue.RESULTS.iterdir() if x.suffix != ".json"}
   assert stored <= {x.name for x in tmp_path.iterdir()}
 
 
 @pytest.mark.parametrize("name", labels_lib.NAMES)
 def test_displayed_names_are_of_the_grid_and_keep_runs_apart(name):
-  of, names = pages.load(name)[0], labels_lib.NAMES[name]
+  of, names = catalogue.load(name)[0], labels_lib.NAMES[name]
   runs = study.runs(of, of.tokens, 1)
   words = {x for run in runs for label in run.labels.items() for x in label}
   assert names.keys() <= words
@@ -204,10 +212,10 @@ def test_displayed_names_are_of_the_grid_and_keep_runs_apart(name):
 
 
 def test_a_page_shows_plain_names_and_names_the_paper():
-  page = pages.page("geo", pages.published("geo"))
+  page = pages.page("participation", catalogue.published("participation"))
   assert "of the [Decoupled DiLoCo paper]" in page
-  assert "    ddiloco study geo --output=" in page
-  assert "| scaled 5 Gbit/s |" in page and "| as 5 Gbit/s |" not in page
+  assert "    ddiloco study participation --output=" in page
+  assert "| 3 equal learners |" in page and "| 3 equal |" not in page
 
 
 def test_claims_are_worded_from_their_labels_unless_they_have_a_text():
@@ -218,19 +226,35 @@ def test_claims_are_worded_from_their_labels_unless_they_have_a_text():
     assert labels_lib.worded("mine.py", own) == own
 
 
-def test_only_a_page_of_old_results_names_their_release(monkeypatch):
-  results = pages.published("geo")
-  (version,) = pages._list_versions(results)
-  assert f"measured with version {version}" in pages.page("geo", results)
-  monkeypatch.setattr("ddiloco.__version__", version)
-  assert "measured with version" not in pages.page("geo", results)
+def test_only_a_page_of_old_results_says_so(monkeypatch):
+  results = catalogue.published("rates")
+  (version,) = set(map(kept_runs.name_release, results["runs"]))
+  for today, is_old in (version, False), ("9.0.0", True):
+    monkeypatch.setattr("ddiloco.__version__", today)
+    page = pages.page("rates", results)
+    assert ("Earlier releases made 15 of these 15 runs" in page) == is_old
+
+
+@pytest.mark.parametrize("name", filter(catalogue.published, STUDIES))
+def test_only_the_published_runs_get_the_published_findings(name):
+  results = catalogue.published(name)
+  findings = catalogue.load(name)[1].partition("\nFindings:\n")[2].strip()
+  assert findings and findings in pages.page(name, results)
+  own = pages.page(name, results | {"runs": results["runs"][:1]})
+  assert findings.splitlines()[0] not in own and "Findings" not in own
+  assert f"| {verdicts.MISSING} |" not in own
+
+
+def test_the_pages_of_the_experiments_have_at_most_19000_words():
+  found = catalogue.RESULTS.parent.rglob("*.md")
+  assert sum(len(x.read_text("utf-8").split()) for x in found) <= 19_000
 
 
 # A process of its own for each would import for seconds.
 SEVERAL = """
 from absl import app, flags
 from experiments._runner import run
-for given in [], ["parrity"], ["--list"], ["--list", *run.pages.names()]:
+for given in [], ["parrity"], ["--list"], ["--list", *run.catalogue.names()]:
   try:
     run.main(flags.FLAGS(["run", *given]))
   except app.UsageError as error:
@@ -252,10 +276,10 @@ def test_the_command_says_what_studies_there_are():
     assert words in told
   default, _, named = told.partition("Without a published page")
   for name in STUDIES:
-    has_page = (pages.RESULTS / f"{name}.md").exists()
+    has_page = (catalogue.RESULTS / f"{name}.md").exists()
     assert (f"\n{name}: " in default) == has_page, name
     assert f"\n{name}: " in named
-  assert all(claim in told for claim in pages.UNTESTED.values())
+  assert all(claim in told for claim in overview.UNTESTED.values())
   refused = python("-m", "experiments._runner.run", "learners")
   assert refused.returncode == 1
   assert "--output=runs/learners" in refused.stdout + refused.stderr

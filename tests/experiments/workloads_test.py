@@ -20,7 +20,7 @@ from flax.training.train_state import TrainState
 import ddiloco
 from ddiloco.config import from_dict
 from ddiloco.protocol.guard import conduct
-from experiments._runner import outcomes, pages
+from experiments._runner import outcomes, verdicts
 from experiments._runner.claims import BeyondNoiseClaim, WorstSeedClaim
 from experiments.studies import ordinary
 from experiments.studies._workloads import config as workload_config
@@ -119,8 +119,8 @@ def test_one_bad_seed_fails_a_claim_about_the_worst():
     for seed, loss in enumerate(values)
   ]
   claim = WorstSeedClaim("", {"x": "a"}, {"x": "b"}, below=3)
-  assert pages.judge({"runs": kept}, claim) == ("4.00% (seed 1)", "fails")
-  assert pages.judge({"runs": kept}, claim._replace(below=5))[1] == "holds"
+  assert verdicts.judge({"runs": kept}, claim) == ("4.00% (seed 1)", "fails")
+  assert verdicts.judge({"runs": kept}, claim._replace(below=5))[1] == "holds"
 
 
 def test_a_seeds_own_noise_is_subtracted_from_its_cost():
@@ -131,7 +131,7 @@ def test_a_seeds_own_noise_is_subtracted_from_its_cost():
     {"labels": {"x": "b"}, "seed": 1, "loss": 1.0, "noise": 0.02},
   ]
   claim = BeyondNoiseClaim("", {"x": "a"}, {"x": "b"}, below=4)
-  assert pages.judge({"runs": kept}, claim) == ("3.00% (seed 1)", "holds")
+  assert verdicts.judge({"runs": kept}, claim) == ("3.00% (seed 1)", "holds")
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from ddiloco.sim.exchange import Link
 from experiments import study
 from experiments._networks import cells
 from experiments._networks.cells import Cell
-from experiments._runner import pages
+from experiments._runner import tables
 from tests.sim import runs
 from tests.sim.small import make_config
 
@@ -139,7 +139,7 @@ def test_the_report_names_the_real_h_and_its_cause(tmp_path):
   (tmp_path / "study.json").write_text('{"cpu_s": 1}')
   run = study.Run({"store": "slow"}, 0, ("--config=quickstart",))
   results = {"runs": [study._kept(tmp_path, run)]}
-  head, _, row = pages.numbers(
+  head, _, row = tables.numbers(
     study.Study("", {}, claims=[]), results
   ).splitlines()
   shown = dict(zip(head.split(" | "), row.split(" | "), strict=True))

@@ -116,7 +116,8 @@ def open_output(output: str) -> Iterator[Output]:
 
 def refuse_foreign(output: Output, study: str, flag: str) -> None:
   """Raises `ValueError` if a study could replace files of the user's."""
-  endings = ".json", ".md", ".svg", "_timelines.svg", "_curves.svg"
+  endings = [".json", ".md", ".svg", ".csv", ".curves.csv"]
+  endings += [".tokens.svg", ".time.svg", ".timelines.svg"]
   files = {study + x: output.read(study + x) for x in endings}
   found = [name for name, content in files.items() if content]
   is_begun = (output.folder / "runs" / f".{study}.lock").exists()

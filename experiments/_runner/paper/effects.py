@@ -1,13 +1,12 @@
-"""The paper's contrasts as claims, and one plot of what came of them."""
+"""The paper's contrasts between two runs, as claims."""
 
-import html
 import math
 import re
-from collections.abc import Iterator, Mapping, Sequence
-
-from ddiloco.report import line_charts
+from collections.abc import Mapping, Sequence
 
 from ...study import Claim
+from ..classes import is_instance
+from ..points import Results
 
 HIGHER: Mapping[str, float] = {"above": 0}
 LOWER: Mapping[str, float] = {"below": 0}
@@ -17,12 +16,11 @@ HALF_WIDTH_MAX = 0.5
 
 IN_DIRECTION = "only in direction"
 _OURS = "ddiloco"  # in place of a table's name, for a claim of our own
+_OPEN = "Also"  # likewise, for a comparison without an expectation
 # An effect below this share of the paper's agrees with it only in direction.
 _SIZE_SHARE_MIN = 0.5
 
 _SEPARATOR = ". "
-_LEFT, _RIGHT, _TOP, _ROW = 370, 620, 28, 34
-_TICKS = (-30, -10, -3, -1, 0, 1, 3, 10, 30, 100)
 
 
 class Effect(Claim):
@@ -60,56 +58,44 @@ def contrast(
   )
 
 
-def draw(
-  rows: Sequence[tuple[Effect, Sequence[float] | str]],
-  caveats: Mapping[str, str] | None = None,
-) -> str:
-  """Plots each effect's mean, low end and high end, or says why it has none.
+def describe(effect: Claim) -> tuple[str, str, str]:
+  """Returns an effect's item, such as a table, its two runs and its finding."""
+  item, _, rest = effect.text.partition(": ")
+  runs, _, finding = rest.rpartition(_SEPARATOR)
+  return item, runs, finding
 
-  The axis is linear near zero and logarithmic beyond 1%. `caveats` are by the
-  effects' texts.
+
+def is_open(claim: Claim) -> bool:
+  """Returns whether a comparison is shown although nothing is expected."""
+  return claim.text.startswith(f"{_OPEN}:")
+
+
+def compare_the_rest(claims: Sequence[Claim], results: Results) -> list[Effect]:
+  """Returns a comparison for each run that no measured effect covers.
+
+  Such a run is compared with the one whose name it extends, as "DP, short"
+  extends "DP", or else with the first one that shares a seed with it. A study
+  without effects gets no comparison.
   """
-  values = [x for _, span in rows if not isinstance(span, str) for x in span]
-  low, high = min([-1.0, *values]), max([1.0, *values])
+  known = [x for x in claims if is_instance(x, Effect)]
+  seeds: dict[str, set[int]] = {}
+  for run in results["runs"] if known else ():
+    seeds.setdefault(run["labels"]["run"], set()).add(run["seed"])
 
-  def place(percent: float) -> str:
-    own, first, last = map(math.asinh, (percent, low, high))
-    return f"{_LEFT + (_RIGHT - _LEFT) * (own - first) / (last - first):.1f}"
-
-  bottom = _TOP + _ROW * len(rows)
-  marks = ['<text x="8" y="16">Change in held-out loss, % (asinh scale)</text>']
-  for tick in (x for x in _TICKS if low <= x <= high):
-    marks.append(
-      f'<path d="M{place(tick)} {_TOP - 6}V{bottom}" '
-      f'stroke="{"#ddd" if tick else "#222"}"/>'
-      f'<text x="{place(tick)}" y="16" text-anchor="middle">{tick}</text>'
+  def are_paired(ours: str, theirs: str) -> bool:
+    return ours != theirs and bool(
+      seeds.get(ours, set()) & seeds.get(theirs, set())
     )
-  for i, (effect, span) in enumerate(rows):
-    y = _TOP + _ROW * i + _ROW // 2
-    marks += _write_texts(effect, span, y)
-    if not isinstance(span, str):
-      mean, left, right = map(place, span)
-      caveat = html.escape((caveats or {}).get(effect.text, ""))
-      color = "#D55E00" if caveat else "#0072B2"
-      marks.append(
-        f'<path d="M{left} {y}H{right}" stroke="{color}" stroke-width="2"/>'
-        f'<circle cx="{mean}" cy="{y}" r="3.5" fill="{color}"/>'
-      )
-      if caveat:
-        marks.append(
-          f'<text x="714" y="{y + 15}" text-anchor="end" font-size="10" '
-          f'fill="{color}">{caveat}</text>'
-        )
-  return line_charts.wrap(marks, bottom + 4)
 
-
-def _write_texts(
-  effect: Effect, span: Sequence[float] | str, y: int
-) -> Iterator[str]:
-  name, _, finding = map(html.escape, effect.text.rpartition(_SEPARATOR))
-  if not isinstance(span, str):
-    mean, _, high = span
-    span = f"{mean:+.2f}" + f" ± {high - mean:.2f}" * (high > mean)
-  yield f'<text x="8" y="{y - 2}" font-size="11">{name}</text>'
-  yield f'<text x="8" y="{y + 11}" font-size="11" fill="#666">{finding}</text>'
-  yield f'<text x="714" y="{y + 4}" text-anchor="end">{span}</text>'
+  pairs = [(x.of["run"], (x.over or {})["run"]) for x in known]
+  covered = {name for pair in pairs if are_paired(*pair) for name in pair}
+  added = []
+  # Going backwards leaves the first run as the reference of the others.
+  for name in reversed(seeds):
+    others = [x for x in seeds if are_paired(name, x)]
+    if others and name not in covered:
+      parents = [x for x in others if name.startswith(f"{x},")]
+      other = max(parents, key=len, default=others[0])
+      added.append(contrast(_OPEN, name, other, EQUAL, "Nothing is claimed."))
+      covered.add(other)
+  return added[::-1]

@@ -6,7 +6,7 @@ import pathlib
 from collections.abc import Sequence
 
 from ...study import Claim
-from .. import pages
+from .. import catalogue, overview, pages, tables, verdicts
 from ..points import Results
 from . import effects
 from .items import ITEMS, Calculation, Item
@@ -14,10 +14,10 @@ from .items import ITEMS, Calculation, Item
 FILE = "paper.md"
 _HEAD = "item", "the paper finds", "command", "result"
 _VERDICTS = {
-  pages.HOLDS: "holding",
-  pages.FAILS: "failing",
-  pages.NOISE: "undecided",
-  pages.MISSING: "not run",
+  verdicts.HOLDS: "holding",
+  verdicts.FAILS: "failing",
+  verdicts.NOISE: "undecided",
+  verdicts.MISSING: "not run",
 }
 _PAGE = """\
 # The paper's tables and figures
@@ -48,8 +48,8 @@ def render(folder: pathlib.Path | None = None) -> str:
     else:
       command, result = f"study {item.study}", _describe_study(item, folder)
     rows.append((item.name, item.finding, f"`ddiloco {command}`", result))
-  table = pages.table(_HEAD, rows)
-  note = f"\n{pages.QUICK_NOTE}\n" * (pages.TOO_SHORT in table)
+  table = tables.table(_HEAD, rows)
+  note = f"\n{pages.QUICK_NOTE}\n" * (verdicts.TOO_SHORT in table)
   return _PAGE.format(note=note, table=table)
 
 
@@ -65,19 +65,19 @@ def _describe_calculation(
     return f"[{item.result}](../{item.arguments[0]}/README.md)"
   if (folder / name_output(item)).exists():
     return f"[the whole table]({name_output(item)})"
-  return pages.MISSING
+  return verdicts.MISSING
 
 
 def _describe_study(item: Item, folder: pathlib.Path | None) -> str:
-  if folder is None and not (pages.RESULTS / f"{item.study}.md").exists():
+  if folder is None and not (catalogue.RESULTS / f"{item.study}.md").exists():
     return "no published page"
-  path = (folder or pages.RESULTS) / f"{item.study}.json"
+  path = (folder or catalogue.RESULTS) / f"{item.study}.json"
   if not path.exists():
-    return pages.MISSING
+    return verdicts.MISSING
   results = json.loads(path.read_text("utf-8"))
   if results.get("quick"):
-    return f"[{pages.TOO_SHORT}]({item.study}.md)"
-  claims = pages.load(item.study)[0].claims
+    return f"[{verdicts.TOO_SHORT}]({item.study}.md)"
+  claims = catalogue.load(item.study)[0].claims
   counted = _count(results, [x for x in claims if not effects.is_ours(x)])
   if ours := _count(results, [x for x in claims if effects.is_ours(x)]):
     return f"[the paper's claims: {counted}]({item.study}.md); our own: {ours}"
@@ -86,14 +86,14 @@ def _describe_study(item: Item, folder: pathlib.Path | None) -> str:
 
 def _count(results: Results, claims: Sequence[Claim]) -> str:
   """Counts the claims by their verdicts; empty if there are none."""
-  counts = collections.Counter(pages.judge(results, x)[1] for x in claims)
+  counts = collections.Counter(verdicts.judge(results, x)[1] for x in claims)
   parts = {x: f"{counts[x]} {word}" for x, word in _VERDICTS.items()}
-  assessed = ((claim, pages.assess(results, claim)) for claim in claims)
+  assessed = ((claim, verdicts.assess(results, claim)) for claim in claims)
   if short := sum(
-    x.verdict == pages.HOLDS and effects.falls_short(claim, x.mean)
+    x.verdict == verdicts.HOLDS and effects.falls_short(claim, x.mean)
     for claim, x in assessed
   ):
-    parts[pages.HOLDS] += f" ({short} of them {effects.IN_DIRECTION})"
+    parts[verdicts.HOLDS] += f" ({short} of them {effects.IN_DIRECTION})"
   return ", ".join(text for verdict, text in parts.items() if counts[verdict])
 
 
@@ -104,5 +104,5 @@ def write(folder: pathlib.Path) -> None:
 
 def publish(folder: pathlib.Path) -> None:
   """Writes the pages of all published results, and this index of them."""
-  pages.write_published_pages(folder)
+  overview.write_published_pages(folder)
   (folder / FILE).write_text(render(), "utf-8")

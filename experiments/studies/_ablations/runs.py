@@ -6,6 +6,7 @@ import functools
 from ddiloco.config import Config, InnerConfig
 
 from ... import study
+from ..._runner.inputs import Scaled
 from .. import _million, finetune
 from .._clusters import failing_throughout, grown
 from .._paper import ALONE, PAPER
@@ -17,6 +18,8 @@ INNER_RATE, OUTER_RATE = "inner.learning_rate", "outer.learning_rate"
 _STEP_S = 0.5  # of simulated time
 # `grown` and the fine-tuning run count their tokens in steps of this size.
 _USUAL_STEP_TOKENS = 2048
+_EVALUATIONS = 10  # in a loss curve
+_EAGER_ROUNDS = 6  # in each step, if every update closes a round
 _FINE_TUNING_TOKENS = 100_000
 _SHORT_STEPS = 400  # or a quarter of the base run's, if those are fewer
 # The inner rate on so many machines, as a share of that on all eight.
@@ -68,6 +71,7 @@ class Methods:
         **_million.BASE.defaults,
         "eval.sequences": base.config.eval.sequences,
         **base.keys,
+        **self.make_curve(base.tokens),
         **_million.make_linear_decay(base.tokens),
       },
       tokens=(base.tokens,),
@@ -101,6 +105,11 @@ class Methods:
       "learners.microbatches": (parts,),
       "sim.step_s": _STEP_S,
     }
+
+  def make_curve(self, tokens: int, rounds_per_step: int = 1) -> Keys:
+    """Returns the keys that evaluate a run of so many tokens on its way."""
+    rounds = rounds_per_step * tokens // self.base.step_tokens
+    return {"eval.every_rounds": Scaled(rounds // _EVALUATIONS + 1)}
 
   def _fits(self, size: int, parts: int) -> bool:
     return not size % parts and size // parts <= self.base.microbatch
@@ -153,6 +162,7 @@ def _list_our_methods(methods: Methods) -> Runs:
   tokens = min(_SHORT_STEPS * base.step_tokens, base.tokens // 4)
   short = {
     **_million.make_linear_decay(tokens),
+    **methods.make_curve(tokens),
     "more_tokens": tokens / base.tokens - 1,
   }
   return {
@@ -216,7 +226,9 @@ def _list_failures_and_quorums(methods: Methods) -> Runs:
     "experts, failures": no_experts or failing | experts,
     "DP, experts": no_experts or data_parallel | experts | whole_batch,
     "K = 8": unequal | _WAIT_FOR_ALL,
-    "K = 1": unequal | _CLOSE_AT_ONCE,
+    "K = 1": unequal
+    | _CLOSE_AT_ONCE
+    | methods.make_curve(methods.base.tokens, _EAGER_ROUNDS),
     "K = 1, grace": unequal,
     "failures, fine-tuned": no_task or failing | then,
     "DP, fine-tuned": no_task or data_parallel | then,
@@ -229,6 +241,7 @@ def _make_fine_tuning(methods: Methods) -> Keys:
   return {
     **{k: x for k, x in finetune.STUDY.then.items() if k != "model.preset"},
     **methods.divide(1),
+    **methods.make_curve(tokens),
     INNER_RATE: methods.base.rates.data_parallel / 4,
     "inner.warmup": tokens // 10,
     "inner.cooldown": tokens * 7 // 10,
@@ -269,6 +282,7 @@ def _list_sizes(methods: Methods) -> Runs:
     "inner.b1": methods.inner.b1,
   }
   longer = {"more_tokens": 2, **_million.make_linear_decay(3 * base.tokens)}
+  longer |= methods.make_curve(3 * base.tokens)
   uneven = _require_divisible_batch(base, 16)
   return {
     "2 learners": paper | methods.divide(2),

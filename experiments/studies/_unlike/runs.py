@@ -2,6 +2,7 @@
 
 from typing import NamedTuple
 
+from ..._runner.inputs import Scaled
 from ...study import Study
 from .._million import LENGTH, TUNING_WIDTH, make_linear_decay, make_model
 from .._paper import ALONE
@@ -48,7 +49,7 @@ class Corpus(NamedTuple):
       **make_linear_decay(tokens),
       "more_tokens": tokens / _TOKENS - 1,
       "inner.learning_rate": rate,
-      "inner.warmup": round(warmup * tokens),
+      "inner.warmup": Scaled(round(warmup * tokens)),
       "data.source": f"experiments.studies._unlike.corpora:{self.function}",
       "data.heldout_documents": self.heldout_documents,
     }

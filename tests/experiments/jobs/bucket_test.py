@@ -12,7 +12,7 @@ import pytest
 import ddiloco
 from ddiloco.checks.chaos import s3
 from ddiloco.store import opening
-from experiments._runner import pages
+from experiments._runner import catalogue
 from experiments._runner.output import bucket, places
 from experiments._runner.paper import index
 from tests.experiments.jobs.users import User
@@ -152,7 +152,7 @@ def test_a_study_leaves_the_users_files_in_a_bucket_alone():
     places.refuse_foreign(output, "precision", url)
     finish(output, "a.0")
     for name in "precision.json", "precision.md":
-      shutil.copy(pages.RESULTS / name, output.folder)
+      shutil.copy(catalogue.RESULTS / name, output.folder)
     output.save()
   with places.open_output(url) as output:
     places.refuse_foreign(output, "precision", url)

@@ -9,8 +9,8 @@ from ddiloco import config
 from ddiloco.cluster import devices as cluster_devices
 from ddiloco.live import accelerators
 from ddiloco.live.accelerators import GPU, TPU, Found
+from experiments._runner import catalogue, pages
 from experiments._runner import devices as devices_lib
-from experiments._runner import pages
 from experiments._runner.jobs import local_pool
 from tests.experiments.jobs.users import User
 
@@ -97,7 +97,7 @@ def test_a_page_says_if_paired_runs_had_different_devices():
   by_seed = describe((0, "cpu"), (0, "cpu"), (1, "TPU v4"), (1, "TPU v4"))
   assert by_seed == "The runs trained on `cpu` (2) and `TPU v4` (2).\n"
 
-  results = pages.published("precision")
+  results = catalogue.published("precision")
   warning = "Paired runs had different kinds of device** (seed 7000)"
   assert warning not in pages.page("precision", results)
   first, *others = results["runs"]

@@ -5,8 +5,8 @@ import json
 import pytest
 
 from experiments import study
+from experiments._runner import catalogue, pages
 from experiments._runner import failures as failures_lib
-from experiments._runner import pages
 from experiments._runner.jobs.orders import RejectedInput
 from tests.experiments.jobs.users import User
 
@@ -77,8 +77,11 @@ def test_the_first_run_in_the_studys_order_decides_the_exit_code(tmp_path):
 
 def test_a_page_with_effects_names_a_failed_run(tmp_path):
   failed = [{"labels": {"run": "DP"}, "seed": 50, "cause": "one\r# two"}]
-  for runs in [], pages.published("ablations")["runs"]:
-    results = pages.published("ablations") | {"runs": runs, "failed": failed}
+  for runs in [], catalogue.published("ablations")["runs"]:
+    results = catalogue.published("ablations") | {
+      "runs": runs,
+      "failed": failed,
+    }
     pages.write("ablations", results, tmp_path)
     page = (tmp_path / "ablations.md").read_text()
     assert "\n    DP, seed 50\n      one\n      # two\n" in page
