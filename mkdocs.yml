@@ -80,8 +80,6 @@ nav:
       - Large models and long runs: docs/explanation/large_models.md
       - Slow networks: docs/explanation/networks.md
       - Faulty learners: docs/explanation/faulty_learners.md
-      - The order of the data: docs/explanation/data_order.md
-      - The spectral outer step: docs/explanation/spectral_step.md
       - Glossary: docs/explanation/glossary.md
   - Project:
       - Contributing: CONTRIBUTING.md

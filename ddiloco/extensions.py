@@ -155,7 +155,7 @@ class CodecContext:
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class VersionContext:
-  """What a learner knows about one tensor when it takes a version.
+  """What a learner knows about one tensor when it applies a version.
 
   Attributes:
     anchor: f32[*shape], the version that it has had until now.

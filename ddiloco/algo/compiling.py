@@ -16,6 +16,9 @@ it fuses operations. It then encodes every value again for the residual, or
 divides to find each value's block, in loops that it cannot vectorize. The
 options change no byte of an encoding, because a built-in codec has no inexact
 sum or product whose order a compiler could choose (see `algo.coders`).
+
+The syncer compiles for each distinct fragment too if it has outer Adam, a
+user's outer optimizer or downlink codec, stochastic rounding or `sync.eager`.
 """
 
 import functools

@@ -23,6 +23,12 @@ learner with the weight w can claim, whatever it sends:
 - It can get most of a value that the others do not need, but at most 1025 w. A
   floor of 1 / 64 cost 3% of the loss on the hardest script with unlike data.
 - Every merged value lies between those of the updates.
+
+The sums cost 2 bytes for each row and column. With two bits for each parameter,
+that adds 0.9% to the 12 B flagship's upload, but 89%, 45% and 11% for adapters
+of width 4,096 and rank 8, 16 and 64. They are compared within each tensor. So a
+whole tensor that only one learner trains gets extra weight only if the others'
+gradients for it are zero.
 """
 
 import functools

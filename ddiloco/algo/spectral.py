@@ -40,6 +40,10 @@ On a CPU, the step's bits do not depend on the number of threads (`pytest
 tests/algo/spectral_test.py` compares one with eight). A replay, and a standby
 that recomputes the outer state, therefore need only what they need without this
 step: the same processor type and libraries.
+
+Vectors are recognized by their shape, or by a path that ends in `bias` or
+`scale`. Heads and routers have `head`, `lm_head`, `logits_dense` or `router` in
+their path.
 """
 
 import functools

@@ -10,6 +10,9 @@ refusals need a sign of life, because the records of a machine that has died
 stay in the exchange. Launchers that start at the same moment see no such sign.
 The one whose syncer gets the lease then decides the settings, and the learner
 that joins last keeps its ID.
+
+A machine performs the `--faults` of its own learners and its own syncer, and
+ignores those of other learners.
 """
 
 import contextlib

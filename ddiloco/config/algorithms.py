@@ -3,6 +3,11 @@
 All of them run on the same machines, model, data and accounting. A config
 names its `algorithm`; `check` refuses keys that contradict it or that mean
 nothing to it, and `preset` gives the keys that turn a default config into it.
+
+With DiLoCo and Streaming DiLoCo, an inner schedule in tokens advances only at
+commits. DiLoCo and data-parallel runs stop at the exact step of `stop.tokens`,
+but never within their first interval. Other algorithms may take a few steps
+more.
 """
 
 from collections.abc import Mapping

@@ -48,11 +48,6 @@ def upgrade(stored: Mapping[str, Any]) -> dict[str, Any]:
   return values
 
 
-def list_earlier_defaults() -> dict[str, Any]:
-  """Returns all groups of keys, as a stored config that lacks them has them."""
-  return merge(Config().to_dict(), _EARLIER_DEFAULTS)
-
-
 def mark_resolved(values: Mapping[str, Any]) -> dict[str, Any]:
   """Returns upgraded groups of keys whose values nothing derives again."""
   return {**values, "sources": _complete_sources(keys.build_unchecked(values))}

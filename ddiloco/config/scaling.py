@@ -2,8 +2,18 @@
 
 They read only the config, so the same keys give the same run on every machine.
 Like those of `recipe`, each rule maps a config to dotted keys, and the resolver
-leaves out the keys that somebody has set. docs/how-to/settings.md cites the
+leaves out the keys that somebody has set. docs/how-to/settings.md links the
 sweeps behind the constants.
+
+The learning rate was fitted to them:
+
+  sweep                       width        step's tokens  rate x width  ours
+  Lingle, 46 M to 109 M       768-1,024    33 k to 131 k  1.0 to 3.0    1 to 1.5
+  Lingle, 368 M to 2.9 B      1,536-3,072  33 k to 131 k  0.75 to 1.5   1 to 1.5
+  Step Law, 215 M to 1.1 B    960-2,048    262 k to 2 M   1.25 to 7.5   1.5
+  Step Law, experts of 2.2 B  1,408        131 to 524 k   0.5 to 1.4    0.77
+
+In Step Law's dense sweeps, our rate ends at most 0.8% above the best one.
 """
 
 import math

@@ -165,57 +165,72 @@ def run_calls(job: Job, exchange: Exchange) -> Any:
 
 
 class Program(Protocol):
-  """What a user brings: a model that trains on its own data.
+  """A model with its optimizer and data, whose training loop ddiloco runs.
 
-  All array work is dispatched asynchronously; `step` may donate `state`, and
-  where a fragment is part of a tensor it is written into that tensor in place.
-  `params` may have arrays of any kind that `sync.frozen` names: they are not
-  exchanged, and whether they are trained is the program's affair.
-  Optional: `check()` raises `ConfigError` before a run is created;
-  `abstract_params()` returns `jax.ShapeDtypeStruct`s for what `params` returns
-  (`launch.fragments` then works for a model of any size); and
-  `evaluate(params) -> dict` of numbers is what `launch.evaluate` reports.
-  `overwritten(state, pieces) -> state` is called when commits have just
-  overwritten these parameters (see `ddiloco.algo.fragments.Piece`), so that
-  the moments of an inner optimizer can follow `inner.on_overwrite`.
-  `gradient_squares(state)` returns arrays of the state that average the squared
-  gradients, in a tree like `params`, if `learner.squares` does not find them.
-  `steer(config)` is called before a step if the run's settings have changed
-  since the step before, or differ from those that the program was built with.
-  Without it, `ddiloco steer` refuses to change `inner` and `data.mixture`.
-  `reads_init = True` says that `init()` starts from `init.path` where it is
-  set; for other programs it is refused.
-  `initial_pieces(pieces)`, with `abstract_params()`, returns those pieces of
-  `params(init())` as NumPy arrays, so that no syncer holds the whole model.
-  `lower()` returns the jitted step, lowered for shapes alone. A learner calls
-  it in another thread, and compiles the result while it downloads the model.
-  `launch.compile` needs that method and `flops_per_sample()`, what the step
-  computes (see `ddiloco.lm.flops.Flops`);
-  and a build function with the argument `devices`. `launch.plan` finds more
-  with one that has the argument `abstract`: a program without any device.
+  It chooses its own devices, and the keys of `model` and most keys of `inner`
+  and `data` apply only if it reads them. Its attribute `samples_per_step` is
+  the number of samples that `batch` is asked for. These members are optional:
+
+  - `evaluate(params)` returns a dict of numbers. The report plots its "loss".
+  - `check()` raises `ConfigError` before a run is created.
+  - `abstract_params()` returns the parameters' `jax.ShapeDtypeStruct`s, so that
+    tools need not allocate the model.
+  - `initial_pieces(pieces)`, with `abstract_params()`, draws the initial
+    parameters piece by piece, so that no syncer holds the whole model.
+  - `reads_init = True` declares that `init()` loads `config.init.path`, which
+    is refused otherwise. Add `pieces_read_init = True` if `initial_pieces`
+    loads it too.
+  - `steer(config)` takes a changed learning rate, schedule or data mixture.
+  - `overwritten(state, pieces)` adjusts the optimizer's state after a commit,
+    if `inner.on_overwrite` is not `keep`.
+  - `gradient_squares(state)` returns running averages of the squared gradients
+    in a tree like the parameters, for the merge. Optax's optimizers do not need
+    it. It is called for every update, so return arrays that the state holds.
+  - `sample(params, prompts, *, tokens, temperature, seed)` returns a
+    continuation of each prompt for `ddiloco sample`.
+  - `lower()` returns the jitted step, lowered for `jax.ShapeDtypeStruct`s with
+    the shardings of its real arguments. A learner calls it in another thread,
+    to compile while it downloads the model.
+  - `flops_per_sample()`, with `lower()`, lets `ddiloco compile` compile the
+    step. `build` must then accept `devices`. If it also accepts `abstract`,
+    `ddiloco plan` can build the program without any device.
+  - `lower_init()` and `lower_evaluation()` give `ddiloco compile` further
+    programs, as a dict of `jax.stages.Lowered` by name.
   """
 
   samples_per_step: int  # what `batch` is asked for, by this learner
 
   def init(self) -> State:
-    """The initial state; the same bits for the same config."""
+    """The training state: any pytree of arrays, the same in every process."""
 
   def params(self, state: State) -> Params:
-    """The exchanged parameters: a pytree of f32 arrays."""
+    """The parameters to merge: a pytree of float32 `jax.Array`s.
+
+    They may be sharded. Arrays that `sync.frozen` names may have any type.
+    """
 
   def with_params(self, state: State, params: Params) -> State:
     """The state with these parameters and everything else unchanged."""
 
   def batch(self, first_sample: int, count: int) -> Batch:
-    """A pure function of (seed, data shard, first sample index, count)."""
+    """This learner's batch.
+
+    It must depend only on the seed, the learner and its arguments, because
+    restarts and replays ask for batches by position.
+    """
 
   def tokens(self, batch: Batch) -> int:
-    """How many tokens of the batch are trained on."""
+    """The number of tokens trained on, which weights the learner's updates."""
 
   def step(
     self, state: State, batch: Batch, clock: int
   ) -> tuple[State, dict[str, Any]]:
-    """One inner step; `clock` is what the schedule reads (see config).
+    """Returns the new state and a dict of scalar metrics that includes "loss".
 
-    It counts as done when its metrics are computed: return the loss at least.
+    It may donate `state`. `clock` is the whole run's token count, or the round
+    if `inner.clock` is `round`; use it for your schedule. From 2^31 on, a
+    jitted function receives it as a float, as it does `Island.tokens`.
+
+    A live learner may call `step` before the previous step's metrics are ready,
+    and reads them in another thread.
     """

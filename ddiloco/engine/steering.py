@@ -8,6 +8,9 @@ whether there is a new one, however old the run is.
 the next free number. The syncer looks for a new one twice a second, unless the
 run is idle. It checks the request like a config, and skips one that is invalid,
 unauthenticated or from another run.
+
+Every commit carries all changes, at about 150 bytes each. At 256 KiB, further
+changes are refused, except for a new budget on resume or restore.
 """
 
 import logging

@@ -23,6 +23,9 @@ history for spikes is optimizer state, so that a replay skips the same steps.
 
 Shape letters are those of `ddiloco.lm.model`, and: N tiles, T shards of the
 vocabulary along the tensor axis, R rows of a tile in one shard.
+
+The tokens of a skipped step still count towards `stop.tokens`, in the ledger
+and in the weight of its update.
 """
 
 import functools

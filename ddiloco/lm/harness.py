@@ -2,6 +2,9 @@
 
 Runs its tasks on a program's parameters: those it knows (their data comes from
 a hub) and those that a directory defines (their data may lie beside them).
+
+Perplexity tasks use windows of at most 8,192 tokens, or of the training length
+if that is longer.
 """
 
 import difflib

@@ -9,6 +9,9 @@ for CPUs by `tests/lm/mesh_scoring_test.py`).
 
 Shape letters are those of `ddiloco.lm.model`, and S: the positions that the
 cache holds.
+
+A model sees at most `max_position_embeddings` tokens, and a warning reports any
+cut. With `model.scan_layers`, a CPU holds a second copy of the layers.
 """
 
 import functools

@@ -13,6 +13,11 @@ them, whatever the codec and the outer step have made of the earlier ones.
 The fragment is released once the versions have stopped coming closer. Its next
 update has all that is still unmerged, as after an outage. So an ordinary
 step that is mistaken for a jump only delays a few merges.
+
+A first step counts as a jump if it is over four times as large as the second.
+After one merge in int4, the run is still 10% off. Peers that have loaded
+nothing follow the run, but the guard may refuse a jump that only one learner
+makes.
 """
 
 import math

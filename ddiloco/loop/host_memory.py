@@ -1,4 +1,11 @@
-"""Estimates the host memory that a joined loop needs, and keeps it low."""
+"""Estimates the host memory that a joined loop needs, and keeps it low.
+
+The estimates include margins for fragments in progress: 3 bytes a parameter for
+the learner, and 5 for the syncer. The syncer's is at least 48 bytes for each
+parameter of the largest fragment, such as an embedding. The learner's includes
+a copy of its weights, which it keeps while its last steps are merged. In a run
+that is under way, a PyTorch learner keeps one more copy until its first step.
+"""
 
 import contextlib
 import math

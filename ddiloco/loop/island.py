@@ -1,4 +1,8 @@
-"""Joins a run with a training loop of one's own: `ddiloco.join`."""
+"""Joins a run with a training loop of one's own: `ddiloco.join`.
+
+A `DataLoader`'s forked workers do not import the script. They are safe unless
+they use JAX or ddiloco, so `join` hides JAX's warning about forks.
+"""
 
 import atexit
 import contextlib
@@ -325,8 +329,8 @@ class Island:
         and "grad_norm" to it, so that a raised rate can be told from a fault.
         With gradient accumulation, pass the mean over the microbatches.
       opt_state: the optimizer's state as the step has left it; it may be
-        donated afterwards. Its moments tell the merge which values this learner
-        needs. A PyTorch optimizer is found without it.
+        donated afterwards. Its moments give the merge this learner's gradient
+        magnitudes. A PyTorch optimizer is found without it.
     """
     if self._model is None:
       return self._step(params, tokens, loss, opt_state)

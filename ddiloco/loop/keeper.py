@@ -11,6 +11,11 @@ two steps later, and up to 64 MiB of buffers go through pinned memory.
 A buffer that differs from the run's is a mismatch unless steps change it. If
 the run cannot tell yet, the learner's own steps decide. They are held back
 meanwhile, so that nothing is merged that was trained on other frozen weights.
+
+If they have not changed it after 32 steps, or when the learner leaves, it
+raises. Another kind of quantization than the run's, or none, gives a warning or
+a refusal. Frozen parameters are compared with those of other loops, but not
+with those of a program.
 """
 
 import pathlib

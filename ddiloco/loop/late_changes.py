@@ -10,6 +10,9 @@ To notice such a change, a few values of every tensor are kept after each step,
 on the tensor's device. PyTorch's version counters would not do: they miss a
 change through `.data`, and count a swap that is undone. A change that misses
 all samples goes unnoticed. JAX's arrays never change, so they are not sampled.
+
+Loaded weights overwrite the last steps, which therefore are not merged. A
+change that is smaller than the last 16 steps counts as part of the last one.
 """
 
 import collections

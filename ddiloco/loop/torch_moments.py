@@ -8,6 +8,9 @@ To bound the cost, most weights are measured only in a sample of the steps. That
 would miss the rare rows of embeddings and heads, which cost 1% of a small
 model's loss. So the weights with the longest axes are measured in every step.
 Weights of one shape are measured together, which takes few kernels.
+
+Up to 32 weights are measured in every step, and the others in one step of
+eight.
 """
 
 import collections

@@ -3,6 +3,10 @@
 Pieces of parameters go through the module's own group, on their devices. The
 record of which pieces follow is read by the hosts. With NCCL, that would wait
 for each rank's device, so records go through a group of Gloo instead.
+
+If Gloo cannot connect, each step waits, and a warning names
+`GLOO_SOCKET_IFNAME`. Buffers that the module ignores are stored and restored
+only for the first rank.
 """
 
 import contextlib

@@ -6,6 +6,9 @@ that a seed gives the same bits everywhere.
 
 All slices shrink by the same power of two, but each keeps at least one device.
 `ddiloco.config.island_mesh` shrinks their meshes accordingly.
+
+A slice's hosts, memory and links are not emulated. Simulated step times follow
+`learners.batch_size`, also for a program with another batch.
 """
 
 import itertools

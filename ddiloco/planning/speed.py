@@ -6,6 +6,9 @@ it. So a measured MFU holds the cost of float32 and of plain attention already.
 The assumption rests on single runs of a model with 124 M parameters on one H200
 in bfloat16: 37.6% with fused attention, and 19.8% with plain attention. Nothing
 has been measured in float32, or on a TPU.
+
+JAX multiplies float32 in bfloat16 on a TPU, and in TF32 on a GPU, at half the
+peak. A T4 has neither, so it counts with its peak in float32.
 """
 
 from collections.abc import Iterator, Mapping

@@ -16,6 +16,9 @@ A learner ends in these cases:
 A failed write counts only if another update has been stored since the last one,
 which does not happen in an outage. These counts begin again whenever a fragment
 is stored after a failure, because the store then fails at random.
+
+If the store refuses only one fragment's updates, a lone learner usually waits
+as in an outage.
 """
 
 import enum

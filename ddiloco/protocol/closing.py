@@ -30,6 +30,11 @@ learner's remaining steps. A learner that missed one closing round is not waited
 for in the next, so a dead or stuck learner delays the end only once for each
 syncer shard. If a limit is raised, closing rounds that have begun are completed
 first.
+
+Asynchronous Local-SGD merges its M learners in turn, so it counts about M times
+as many rounds, and can exceed a token budget by H steps. With `stop.rounds`, no
+commit arrives during the last H steps, so with `inner.clock=round` the learning
+rate stays at its value from before them.
 """
 
 from msgspec.structs import replace

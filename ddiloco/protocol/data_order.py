@@ -4,7 +4,7 @@ The shared order of N samples has one shuffle of all samples at the positions 0
 .. N - 1, another at N .. 2 N - 1, and so on. With a mixture, each label has its
 own order. A learner holds half-open ranges of positions, which it has claimed,
 and reads them from the front. That maps its own sample count to positions in
-the order. See docs/explanation/data_order.md.
+the order. See docs/reference/data.md.
 
 One record in the exchange, `data/order`, lists the ranges that each learner
 holds. Learners update it by compare-and-swap, and the syncer takes no part. A

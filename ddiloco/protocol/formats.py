@@ -27,6 +27,10 @@ Sizes are checked against these limits before anything is decoded:
 - an update's outer gradients: 16 GiB; the size must be exactly that of the
   round's stored payloads (see `algo.payload_bytes`), with or without their
   gradient sizes.
+
+The releases 0.1.0 to 0.10.0 are these commits, in order: 3508e21, 8e0dafd,
+3b38fda, 4526cd51, 779dc06c, 1196600e, 8cafb77c, 41cf2259, 76cd4a40 and
+0f24e07d. Release 0.2.0 reports its version as 0.1.0.
 """
 
 import functools

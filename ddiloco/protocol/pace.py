@@ -13,6 +13,19 @@ clock of `sync.wait=exact`.
 The warm-up shortens the global steps in the same way, but only for the pace and
 that clock. The grace window, the throttle and all timeouts keep the lengths
 that they have with the configured H.
+
+During the warm-up of H, no more than 32 MiB of updates become due in a step,
+and the guard can pause it. It shortens the global steps, whose higher numbers
+show only in the store's keys and the event logs.
+
+The pace has these limits:
+
+- With few fragments it adapts slowly, because each round is one measurement.
+- Once an uplink seems full, rounds are at least one upload apart, until 16
+  intervals pass without a slow upload.
+- On a nearly full link, uploads collide every few intervals, and the run slows
+  down until the queue is gone.
+- If only a learner's downlink is full, the pace can swing by a factor of two.
 """
 
 from collections.abc import Sequence

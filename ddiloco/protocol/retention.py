@@ -12,6 +12,10 @@ names.
 
 These functions are for a run in which every commit stores its outer state. For
 the others, see `engine.syncer.storage`.
+
+The exchange also keeps the updates of uncommitted rounds, commit 0, all member
+records, `corpus/`, all requests to change settings, and the snapshot from which
+a run was restored.
 """
 
 from collections.abc import Collection

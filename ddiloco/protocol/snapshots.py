@@ -4,6 +4,10 @@ A commit is the marker (Chandy and Lamport, 1985): global parameters and outer
 states as of it; every learner as it was once it had seen that commit and none
 after it; and the answers on their way then, which their learners keep until
 they are decided. A snapshot is complete once its manifest is there.
+
+A learner passes one marker in each step, so it never catches up if one of its
+steps takes `snapshot.every_rounds` rounds or more. Steering H during its
+warm-up can move the next snapshot by up to a quarter of an interval.
 """
 
 from collections.abc import Sequence

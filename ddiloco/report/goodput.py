@@ -2,6 +2,9 @@
 
 A simulated learner that has lost slices takes a smaller batch in the same time.
 As in the paper, such a step counts towards the goodput in proportion.
+
+For an elastic learner with a user's program, `status` and the report of a
+window may overstate the goodput.
 """
 
 import numpy as np

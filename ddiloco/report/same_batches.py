@@ -19,6 +19,10 @@ same batches, and at most 0.25 without. The cosine of the updates does not tell
 them apart. Its median was up to 0.99 for different batches of 4,096 examples,
 and 0.75 to 0.84 for the same batches if one learner started 150 or 200 steps
 late.
+
+A shared seed for each step's task or noise level can also cause the warning.
+The check misses smoothed losses, the same data in another order or position,
+batches that repeat within 32 steps, and learners beyond the 32 lowest IDs.
 """
 
 import re

@@ -88,14 +88,15 @@ def draw_lines(lines: Mapping[str, Line], x_title: str, y_title: str) -> str:
 def draw_rows(rows: Sequence[Row], title: str, *, marks_zero: bool) -> str:
   """Returns a chart in which each row's label stands above its interval."""
   labels = [textwrap.fill(row.label, _ROW_CHARACTERS) for row in rows]
-  heights = [label.count("\n") + 2.2 for label in labels]  # in lines of text
+  heights = [label.count("\n") + 2.3 for label in labels]  # in lines of text
 
   def draw(axes: Axes) -> None:
     top = 0.0
     for row, label, height in zip(rows, labels, heights, strict=True):
-      _write_above(axes, top, label, row.summary)
+      axes.axhline(top, color="#bbb", linewidth=0.4)
+      _write_above(axes, top + 0.25, label, row.summary)
       top += height
-      y, colour = top - 0.8, _RED if row.is_doubtful else _BLUE
+      y, colour = top - 0.65, _RED if row.is_doubtful else _BLUE
       axes.plot(row.values, [y] * len(row.values), "|", color="#888", ms=5)
       if row.mean_and_ends:
         mean, *ends = row.mean_and_ends

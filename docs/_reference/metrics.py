@@ -102,8 +102,8 @@ _SECTIONS = (
     "The syncer's rounds",
     "These are written for each commit, against the round. Further shards are "
     "called `syncer-1` and so on. [The protocol](../protocol.md) defines the "
-    "times. In large fragments, the cosines and the round's norms are "
-    "[estimates](workdir.md#figures-of-each-round).",
+    "times. In fragments of 65,536 parameters or more, the cosines and the "
+    "round's norms are estimated from a sample.",
     _ROUNDS | _REPORTED,
   ),
   (

@@ -16,9 +16,9 @@ _INTRODUCTION = """\
 `import ddiloco` offers the functions and classes below. They are typed, and
 each is imported on first use, so the import itself does not load JAX.
 [Python API](api.md) has examples and the errors. Other pages describe
-[`Config`](config.md), [`Program`](models.md#the-program-interface) and
+[`Config`](config.md) and
 [`Document`](../how-to/own-data.md#any-other-source)."""
-_ELSEWHERE = "Config", "Program", "Document", "configs"
+_ELSEWHERE = "Config", "Document", "configs"
 _SECTION = re.compile(r"(Args|Attributes|Raises|Returns):\n(.*)", re.DOTALL)
 
 

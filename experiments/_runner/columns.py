@@ -41,3 +41,5 @@ RARE_COLUMNS = (
   "excluded",
   "named",
 )
+# A published page leaves these to its raw results.
+MINOR_COLUMNS = "rounds", "rounds_per_step", "down_bytes"

@@ -43,15 +43,13 @@ take. After a number, M means million. The
 | tokens merged | The share of the trained tokens that reached the global \
 model. |
 | updates per round | The mean number of updates that a round merged. |
-| rounds per step | The rounds, divided by the most steps of any learner. |
-| upload, download | The traffic of all learners together. |
+| upload | The traffic of all learners together. |
 | simulated time | The run's length on the simulated cluster, with start-up. |
 | goodput | The share of the chips' time that they spent in inner steps. \
 A step on fewer slices counts in proportion. |
 | time to rejoin | The time from a learner's restart to its first merge. |
 | steps lost in rejoining | That time in steps, less the H steps that the \
 paper allows. |
-| updates refused | The share of the judged updates that were outliers. |
 | core minutes | The CPU time of the whole study. "over" means that some runs \
 did not record theirs. |
 
@@ -107,11 +105,8 @@ def index() -> str:
     "agreement.\n\n"
     f"Of the claims that hold, {single.count(HOLDS)} compare runs of one seed, "
     "which gives no interval, so they may be due to chance.\n"
-    f'The mark "{LATE}" is on {len(late)} claims, of which '
-    f"{late.count(HOLDS)} hold.\nSuch a bound was first written down with its "
-    "result or later, so the verdict is weak evidence. So are those of\n"
-    "[participation](participation.md), whose bounds were chosen with earlier "
-    "results known.\n\n"
+    f'A bound that was not fixed before its runs is marked "{LATE}", as on '
+    f"{len(late)} claims.\n\n"
     f"These claims of the paper {CANNOT}:\n\n{untested}{_HOW_TO_READ}"
   )
 

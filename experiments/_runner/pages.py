@@ -204,7 +204,8 @@ def page(name: str, results: Results) -> str:
   short = study_file.short_name(name)
   sections = figures.plan(name, study, results)
   study, results = labels_lib.displayed(name, study, results)
-  # A published page leaves them to its raw results, which are beside it.
+  # A published page leaves the details to its raw results.
+  numbers = tables.numbers(study, results, is_brief=is_published)
   settings = "" if is_published else tables.write_settings(study, results)
   return (
     f"# {title}\n\n{_reference(name, study)}\n{text}"
@@ -213,7 +214,7 @@ def page(name: str, results: Results) -> str:
     f"([raw results]({urllib.parse.quote(short)}.json)).\n"
     f"{corpora.describe_repeats(results)}"
     f"{tuned}{_time_note(results)}{devices.describe(results['runs'])}"
-    f"{_describe_loss(results)}\n{tables.numbers(study, results)}"
+    f"{_describe_loss(results)}\n{numbers}"
     f"{_traffic_note(results)}{origin}{_machines_section(results)}{settings}"
   )
 

@@ -9,7 +9,7 @@ from ..study import Study
 from . import corpora, differences, settings
 from . import labels as labels_lib
 from . import points as points_lib
-from .columns import COLUMNS, RARE_COLUMNS
+from .columns import COLUMNS, MINOR_COLUMNS, RARE_COLUMNS
 from .points import Results, by_point
 from .verdicts import describe_differences, gap_percent
 
@@ -24,10 +24,14 @@ def _cell(value: Any) -> str:
   return str(value).replace("|", "\\|").replace("\n", " ")
 
 
-def numbers(study: Study, results: Results) -> str:
-  """The table of a study's points: means over the seeds."""
+def numbers(study: Study, results: Results, *, is_brief: bool = False) -> str:
+  """The table of a study's points: means over the seeds.
+
+  A brief one has the main columns, and those that the claims are about.
+  """
   values = {what: by_point(results, what) for what in COLUMNS}
-  for what in set(RARE_COLUMNS) - {claim.what for claim in study.claims}:
+  hidden = {*RARE_COLUMNS, *(MINOR_COLUMNS if is_brief else ())}
+  for what in hidden - {claim.what for claim in study.claims}:
     del values[what]
   if not corpora.describe_repeats(results):
     del values[corpora.KEY]

@@ -4,8 +4,8 @@
 
 The fragment is the most frequent one of `experiments/flagship`, with
 48 x 3840 x 665 parameters. A round checks four int4 updates in parallel, merges
-them by their gradient sizes, takes the default outer step with its spectral
-step, encodes it as int4, and computes all checksums.
+them by their gradient magnitudes, takes the default outer step with its
+spectral step, encodes it as int4, and computes all checksums.
 
 The rounds take turns with one thread that copies the fragment. Figures are
 medians of nine turns, after three warm-up turns. To test a change, the command

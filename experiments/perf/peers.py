@@ -22,7 +22,7 @@ the store. It is divided by the parameters that all learners synchronize.
 
 Not all figures are comparable:
 
-- ddiloco and gradientmail send 4 bits per value, and their traffic is the
+- ddiloco and gradientmail send 4 bits per parameter. Their traffic is the
   bodies of the learners' requests and responses. ddiloco's upload includes its
   event log, but not its syncer, which `peer_hosts` counts.
 - torchft has no syncer and sends float32. Its traffic is everything on the

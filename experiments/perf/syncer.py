@@ -7,9 +7,9 @@ of 123 M parameters. The config has 19 fragment shapes. The benchmark times four
 of them, or all with `--all_shapes`. Each time covers all threads of the
 process, and is the median of five rounds after four warm-up rounds.
 
-A round checks four int4 updates, merges them by their gradient sizes, takes the
-default outer step, encodes it as int4, and computes all checksums. "Applying a
-stored step" decodes an int4 outer step and adds it to a fragment's parameters.
+A round checks four int4 updates, merges them by their gradient magnitudes,
+takes the default outer step, encodes it as int4, and computes all checksums.
+"Applying a stored step" decodes an int4 outer step and adds it to a fragment.
 The default codec has these four bits during its warm-up.
 
 Memory is the peak resident size of a process that holds the syncer's arrays for
@@ -29,7 +29,7 @@ With `--baseline=CHECKOUT`, it instead compares the CPU time of live syncers
 with that of another checkout, which needs PyTorch. The checkouts take turns,
 with hosts as in `peer_hosts`, but without H's warm-up. The active syncer's
 start lasts until its loop has joined, with an empty compilation cache. A sync
-includes its work on the store. This checkout's loops send gradient sizes.
+includes its work on the store. This checkout's loops send gradient magnitudes.
 
 A young run writes a restore point after 1, 2, 4, 8, ... syncs. So the early
 syncs, 2 to 5, include three points. The later ones, 6 to 8, include none, like

@@ -4,7 +4,7 @@ Each seed draws a fault and a run from
 `experiments/studies/_workloads/faults.py`: wrong steps, noise or a damaged
 optimizer state, which begins at once or creeps in, on one of 2 to 8 learners,
 and possibly after an outage or a restart or on a slow store. About a third of
-the seeds have non-IID data. The faulty learner reports its loss and its learning
+the seeds have non-IID data. The faulty learner reports its loss and its
 rate. The run is compared with one in which that learner leaves when the fault
 begins. The models' losses have different units, so only their ratios mean
 anything.

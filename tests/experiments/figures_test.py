@@ -131,7 +131,7 @@ def test_tokens_scale_the_whole_schedule_of_the_ablations(tokens):
   config = study.config_of(runs["failures"].arguments)
   inner, steps = config.inner, tokens / 2048
   assert (inner.warmup, inner.cooldown) == (tokens // 50, tokens * 7 // 10)
-  assert 8 < steps / config.eval.every_rounds <= 10
+  assert 6 < steps / config.eval.every_rounds <= 8
   last_s = faults.parse(config.faults)[-1].at_ns / 1e9
   assert 0.3 < last_s / (steps * config.sim.step_s) < 2
 
@@ -155,6 +155,6 @@ def test_a_short_ablation_gives_all_of_its_figures(tmp_path):
   runs = json.loads((tmp_path / "out/ablations.json").read_text())["runs"]
   for run in runs:
     assert run["tokens"] == pytest.approx(100_000, rel=0.15)
-    assert len(run["curve"]) >= 9 and run["curve"][-1][2] == run["tokens"]
+    assert len(run["curve"]) >= 7 and run["curve"][-1][2] == run["tokens"]
     assert run["curve"][-1][1] == pytest.approx(run["loss"], abs=1e-4)
   assert len(runs) == 4 and len(list(tmp_path.glob("out/*.svg"))) == 3

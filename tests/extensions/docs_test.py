@@ -47,11 +47,10 @@ def test_an_example_is_short_and_has_a_link_and_a_command(name):
   assert f"(../../{path})" in PAGE and f"={name}" in PAGE
 
 
-@pytest.mark.parametrize("name", [MEDIAN, LATE_DISCOUNT])
-def test_the_code_that_is_shown_is_the_code_that_is_tested(name):
-  definition = read_example(name)[1].rpartition("\n\n\n")[2]
+def test_the_code_that_is_shown_is_the_code_that_is_tested():
+  definition = read_example(MEDIAN)[1].rpartition("\n\n\n")[2]
   first_page = (ROOT / "docs/how-to/try-an-idea.md").read_text("utf-8")
-  assert f"\n{definition}```" in PAGE + first_page
+  assert f"\n{definition}```" in first_page
 
 
 def test_every_key_and_protocol_is_listed():

@@ -1,7 +1,6 @@
 """Every command works on the stored run of every released format."""
 
 import json
-import shutil
 import threading
 
 import pytest
@@ -273,12 +272,8 @@ def test_nothing_is_written_while_an_earlier_release_trains(
   assert (run.workdir / "config.json").read_bytes() == config
 
 
-def test_a_changed_config_file_has_no_key_that_its_release_lacks(tmp_path):
+def test_a_resume_can_change_the_config_file_of_the_first_release(tmp_path):
   workdir = runs.unpack(4, tmp_path).workdir
-  shutil.copy(workdir / "config.json", tmp_path / "before.json")
   config = workdir_lib.read_config(workdir).with_keys("stop", rounds=70)
   run_workdir.settle_config(workdir, config, started=True)
-  before = json.loads((tmp_path / "before.json").read_text())["config"]
-  before["stop"]["rounds"] = 70
-  assert json.loads((workdir / "config.json").read_text())["config"] == before
   assert workdir_lib.read_config(workdir) == config

@@ -144,11 +144,6 @@ STEPS["docs/how-to/evaluating.md"] = [
 ]
 STEPS["docs/how-to/extending.md"] = [
   train("runs/median"),
-  Elsewhere(
-    "class LateDiscount",
-    "tests/extensions/docs_test.py"
-    "::test_the_code_that_is_shown_is_the_code_that_is_tested",
-  ),
   train("runs/late", numbers={"10": 1, "100": 10}),
   train("runs/stale", TINY + keys("sync.num_fragments=1")),
   train("runs/whitened"),

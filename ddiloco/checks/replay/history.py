@@ -3,6 +3,10 @@
 A report reads tapes as far as they go; here nothing that matters may be
 missing. Nothing in this module needs JAX: what it reads decides how JAX is
 set up.
+
+A replay from a snapshot is refused if a learner later restarted with a
+checkpoint from before that snapshot. A restored run is replayed from the
+snapshot that it came from.
 """
 
 import dataclasses

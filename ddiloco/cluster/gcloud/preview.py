@@ -3,6 +3,10 @@
 The speed and the warnings are those of `ddiloco plan`. The mistakes do not
 depend on its assumptions about links: a round counts as one step of the fastest
 island, as the config asks. Whatever cannot be known is said, and is no mistake.
+
+A run that has begun is never refused. If the corpus's bucket denies access or
+does not answer, a dry run only warns. `--nocheck_data` also skips the check of
+the passes.
 """
 
 import math

@@ -21,6 +21,10 @@ Each device decodes the blocks of its own shard. If a piece is not a whole
 number of the codec's blocks, a device may decode all of it. With
 `codec.down=none`, or after a failed check, each host receives its shards in
 f32.
+
+A piece of a cut tensor is partly replicated if the number of the tensor's
+shards does not divide its number of parameters. An embedding of 50,257 rows
+that is sharded by width is an example; padding its vocabulary avoids that.
 """
 
 import functools

@@ -7,6 +7,11 @@ decides what a claim gets.
 `Feed` tells a program which samples the learner reads. A program takes part by
 having the attribute `_data_order`, as the language model does. Any other
 program chooses its samples itself.
+
+Only one claim can succeed at a time. On Google Cloud Storage, a hundred
+learners that start together therefore need about a hundred seconds for their
+first claims. If a learner dies or slows down during its last claim of an epoch,
+the rest of that claim is read early in the next epoch.
 """
 
 from collections.abc import Callable

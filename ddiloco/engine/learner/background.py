@@ -14,6 +14,15 @@ Each job gets the fragment's state as it was when the job was submitted, and no
 program donates that state. So the results do not depend on the threads' timing.
 The state machine bounds the worker's queue, because an upload or a download
 ends only after the jobs that it needs.
+
+The loop still waits in its first steps, when a version overwrites its work,
+with `sync.correction` or `sync.eager`, for master weights on the host, and on
+other devices than CUDA. It also waits now and then to confirm a bound or a
+mask, and to store over 64 MiB of changed buffers.
+
+A version may be applied a step late. The study `late_versions` finds that a
+whole step costs 0.3% of the loss on 18 drawn scripts, with a 95% interval of
+-0.5% to 1.1%. So a small cost is neither shown nor ruled out.
 """
 
 import dataclasses

@@ -7,6 +7,8 @@ if its shape fits, and if one of their paths ends in the other. A parameter
 without a single best match has no squares.
 
 Plain SGD has none either: its updates already have their gradients' sizes.
+
+SM3, NovoGrad and Sophia keep nothing from which the squares follow.
 """
 
 import collections

@@ -7,6 +7,11 @@ copy of its state, as for a checkpoint; see `engine.learner.context`. A user's
 loop cannot repeat a step, and takes no probe.
 
 A program reports a skipped step by giving one of two metrics the value 1.
+
+Updates wait for a probe for two intervals at most. They count as late, and the
+next ones contain their work, which needs `sync.keep_progress`. A high loss is
+no sign of harm if the peers' losses have only ever risen, as a KL term does, or
+if every update of a round reports harm.
 """
 
 import logging

@@ -9,6 +9,10 @@ later. That is done only for a step that is shorter than the time which the host
 may need.
 
 At most one step is queued behind the one that is running.
+
+On several GPUs, the call of a step can block if its optimizer has collectives,
+as a sharded Muon does, or if it has experts. The devices may then idle between
+steps.
 """
 
 import collections

@@ -149,11 +149,10 @@ def _factor_out_rate(
 ) -> tuple[OuterConfig, np.float32 | None]:
   """Returns the config to compile, and its rate if that can be an argument.
 
-  All rates then share their programs. With a schedule or another optimizer, XLA
-  may fold the rate into other factors, and stored runs have that rounding.
+  All rates then share their programs. A user's optimizer may use its rate in
+  any way.
   """
-  has_schedule = config.schedule != "constant" or config.warmup
-  if config.name not in ("sgd", "adaptive") or has_schedule:
+  if values.is_function(config.name):
     return config, None
   rate = np.float32(config.learning_rate)
   return dataclasses.replace(config, learning_rate=1.0), rate

@@ -1,4 +1,8 @@
-"""The processes of an island: how they meet, tell each other lines, and end."""
+"""The processes of an island: how they meet, tell each other lines, and end.
+
+Such an island sets `jax_traceback_in_locations_limit` to 0, so its profiles
+name operations but no source lines.
+"""
 
 import contextlib
 import functools

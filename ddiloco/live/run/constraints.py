@@ -7,6 +7,10 @@ agree. It changes no value that one of them may have trained.
 
 A learner's object is a record, followed by the masks of its tensors. Each mask
 is a zlib stream with one bit for each value, which is set for a zero.
+
+A bound that fewer than two of a tensor's 1,024 sampled parameters reach is
+missed, and a loop that has just started has recorded none. A start that
+continues training gets the plain merge, and its first step enforces them.
 """
 
 import contextlib

@@ -550,15 +550,8 @@ def settle_config(
   if started and path.exists():
     if read_config(workdir) == config:
       return config
-    before = json.loads(path.read_text())
-    if before.get("format") != WIRE_FORMAT:
-      # The release that wrote the file must be able to read it until this one
-      # has written to the run, so new keys at their defaults are left out.
-      known = before["config"], migrate.list_earlier_defaults()
-      values = config.to_dict() | {"sources": ""}
-      stored = before | {"config": _known_keys(values, *known)}
-      text = json.dumps(stored["config"], sort_keys=True)
-      stored["sha256"] = wire.sha256(text.encode())
+    # `_stays_on_amazon` needs the format in which the run began.
+    stored["format"] = json.loads(path.read_text()).get("format", 0)
   folders.write_atomically(path, f"{json.dumps(stored, indent=2)}\n".encode())
   return config
 
@@ -586,16 +579,3 @@ def _with_threads(
     config_lib.check_resumable(old, config)
     config = config_lib.with_threads(config, old.learners.threads)
   return deal_cores(config, learners)
-
-
-def _known_keys(
-  values: dict[str, Any], known: dict[str, Any], defaults: dict[str, Any]
-) -> dict[str, Any]:
-  """The values whose keys are in `known` or that differ from the defaults."""
-  kept = dict(known)  # It may have keys that have been removed since.
-  for name, value in values.items():
-    if name in known and isinstance(value, dict) and defaults.get(name):
-      kept[name] = _known_keys(value, known[name], defaults[name])
-    elif name in known or value != defaults.get(name):
-      kept[name] = value
-  return kept

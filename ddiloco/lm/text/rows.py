@@ -19,6 +19,9 @@ marks.
 
 A name that ends in `.quoted.tsv` or `.unquoted.tsv` settles the quoting, and
 saves the pass over the file.
+
+A TSV file may quote its cells or not. If that is in doubt, the file is refused
+until its name ends in `.quoted.tsv` or `.unquoted.tsv`.
 """
 
 import csv

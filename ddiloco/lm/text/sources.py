@@ -5,6 +5,8 @@ a large one. The division depends only on the files, so any number of machines
 that share the units read the same documents as one machine does.
 
 The records of ArrayRecord files are texts, JSON objects or `tf.train.Example`s.
+
+With `data.source=array_record`, subdirectories give no labels.
 """
 
 import collections

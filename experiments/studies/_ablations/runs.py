@@ -18,7 +18,7 @@ INNER_RATE, OUTER_RATE = "inner.learning_rate", "outer.learning_rate"
 _STEP_S = 0.5  # of simulated time
 # `grown` and the fine-tuning run count their tokens in steps of this size.
 _USUAL_STEP_TOKENS = 2048
-_EVALUATIONS = 10  # in a loss curve
+_EVALUATIONS = 8  # in a loss curve
 _EAGER_ROUNDS = 6  # in each step, if every update closes a round
 _FINE_TUNING_TOKENS = 100_000
 _SHORT_STEPS = 400  # or a quarter of the base run's, if those are fewer
