@@ -67,7 +67,8 @@ def draw_lines(lines: Mapping[str, Line], x_title: str, y_title: str) -> str:
         markersize=2,
       )
       if band:
-        axes.fill_between(xs, *band, color=colour, alpha=0.2, linewidth=0)
+        low, high = band
+        axes.fill_between(xs, low, high, color=colour, alpha=0.2, linewidth=0)
     axes.set(xlabel=x_title, ylabel=y_title)
     axes.locator_params(axis="x", nbins=5)
     axes.grid()

@@ -149,7 +149,8 @@ def _write_introduction(
     text, _, found = text.partition(_FINDINGS)
   paragraphs = [found * is_published, text]
   if name == "ablations":
-    paragraphs.append(notes.explain(x["labels"]["run"] for x in results["runs"]))
+    names = (run["labels"]["run"] for run in results["runs"])
+    paragraphs.append(notes.explain(names))
   if left_out := results.get("left_out"):
     paragraphs.append(tables.table(["left out", "reason"], left_out.items()))
   if results.get("quick"):

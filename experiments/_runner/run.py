@@ -135,7 +135,7 @@ def overview() -> str:
       others.append(name)
   lines.append(_describe(_PAPER))
   lines.append(f"{overview_lib.CANNOT}:")
-  lines += [f"  {what} [{item}]" for item, what in overview_lib.UNTESTED.items()]
+  lines += [f"  {x} [{item}]" for item, x in overview_lib.UNTESTED.items()]
   lines.append(
     f"Without a published page (see --list NAME): {', '.join(others)}"
   )
@@ -550,7 +550,8 @@ def _explained(error: Exception) -> str:
 
 def _reusable() -> dict[tuple[str, int], Kept]:
   """With --extend, the published runs by cache key and seed."""
-  published = map(catalogue.published, catalogue.names()) if EXTEND.value else ()
+  names = catalogue.names() if EXTEND.value else ()
+  published = map(catalogue.published, names)
   return {
     (run["told"], run["seed"]): run
     for results in filter(None, published)
@@ -860,10 +861,11 @@ def _usage_problem(names: list[str]) -> str:
     )
   if len(names) > 1 or not (names or PUBLISH.value):
     return "name one study, or a study's file; --list shows them all"
+  shipped = catalogue.names()
   for name in names:
-    if not study_file.is_path(name) and name not in (*catalogue.names(), _PAPER):
+    if not study_file.is_path(name) and name not in (*shipped, _PAPER):
       return (
-        f"no study {name!r}; there are {', '.join(catalogue.names())}. `paper` "
+        f"no study {name!r}; there are {', '.join(shipped)}. `paper` "
         "runs those of the paper. The name of a study's file ends in .py."
       )
     is_shipped = not study_file.is_path(name)

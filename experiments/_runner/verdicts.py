@@ -106,8 +106,9 @@ def describe_differences(
     return ""
   trained = [by_point(results, "tokens").get(point) for point in points]
   tokens = [statistics.fmean(x.values()) for x in trained if x]
-  pair = (known[point] for point in points)
-  return differences.describe(*pair, tuple(tokens) if all(trained) else None)
+  first, second = (known[point] for point in points)
+  both = (tokens[0], tokens[1]) if all(trained) else None
+  return differences.describe(first, second, both)
 
 
 def _claim_differences(results: Results | None, claim: Claim) -> str:

@@ -235,12 +235,13 @@ def test_only_a_page_of_old_results_says_so(monkeypatch):
     assert ("Earlier releases made 15 of these 15 runs" in page) == is_old
 
 
-@pytest.mark.parametrize("name", filter(catalogue.published, STUDIES))
+@pytest.mark.parametrize("name", [x for x in STUDIES if catalogue.published(x)])
 def test_only_the_published_runs_get_the_published_findings(name):
   results = catalogue.published(name)
   findings = catalogue.load(name)[1].partition("\nFindings:\n")[2].strip()
   assert findings and findings in pages.page(name, results)
-  own = pages.page(name, results | {"runs": results["runs"][:1]})
+  first = {k: x for k, x in results["runs"][0].items() if k != kept_runs.MARK}
+  own = pages.page(name, results | {"runs": [first]})
   assert findings.splitlines()[0] not in own and "Findings" not in own
   assert f"| {verdicts.MISSING} |" not in own
 

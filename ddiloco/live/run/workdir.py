@@ -30,7 +30,7 @@ from ddiloco.engine.ports import run_calls
 from ddiloco.engine.records import read_record
 from ddiloco.live.run import releases
 from ddiloco.live.run.monitor import Monitor
-from ddiloco.protocol import course, keys, messages, numbering, wire
+from ddiloco.protocol import course, keys, messages, numbering
 from ddiloco.protocol.messages import Commit
 from ddiloco.report import folders
 from ddiloco.report.run import read_first
