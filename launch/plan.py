@@ -70,6 +70,7 @@ def main() -> None:
     aot,  # imports JAX
     pages,  # imports JAX
     planner,  # imports JAX
+    terminal,
   )
 
   config = with_recipe_for(len(slices), config)
@@ -89,7 +90,7 @@ def main() -> None:
   )
   if measured:
     plan.assumptions.append(f"measured by the self-test: {', '.join(measured)}")
-  text = planner.text(plan)
+  text = terminal.text(plan)
   if not plan.refusal:
     text += f"\n\nmemory with the commands below: {plan.checked}"
     assumed = _list_assumption_flags(plan.syncer_cores)

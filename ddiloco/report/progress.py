@@ -25,7 +25,7 @@ from rich.text import Text
 from ddiloco.config import Config, StopConfig
 from ddiloco.protocol import course, numbering, rules, timing
 from ddiloco.protocol import pace as pace_lib
-from ddiloco.protocol.data_order import Coverage
+from ddiloco.protocol.coverage import Coverage
 from ddiloco.protocol.guard import conduct
 from ddiloco.protocol.guard.conduct import LOSS_UNIT, is_known
 from ddiloco.protocol.messages import Commit, Conduct, Member

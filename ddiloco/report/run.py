@@ -11,9 +11,10 @@ from ddiloco import config as config_lib
 from ddiloco.config import OWN_LOOP, Config, ConfigError, migrate
 from ddiloco.config.types import Refusal, Status
 from ddiloco.protocol import course as course_lib
-from ddiloco.protocol import data_order, formats, keys, ledger, messages, wire
+from ddiloco.protocol import formats, keys, ledger, messages, wire
 from ddiloco.protocol import search as search_lib
 from ddiloco.protocol.cores import find_shortage
+from ddiloco.protocol.coverage import Coverage, read_coverage
 from ddiloco.protocol.messages import Commit, Course, Lease, Member
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.rules import COMPLETED, Rules, make_rules
@@ -63,7 +64,7 @@ class Run:
   # As the newest commit counts them, like `stop.tokens` and evaluations.
   tokens: int | None = None
   course: Course = Course()  # of the newest commit
-  coverage: data_order.Coverage | None = None  # of the training data
+  coverage: Coverage | None = None  # of the training data
   restorable: tuple[int, ...] = ()  # rounds of snapshots and restore points
   shortage: str = ""  # how many cores the newest syncer needs, if it lacks any
 
@@ -203,7 +204,7 @@ def load_with(exchange: Exchange, workdir: pathlib.Path, read: _Read) -> Run:
     status=status,
     reason=reason,
     unheard={x.learner: x.unheard for x in members if x.unheard},
-    coverage=data_order.read_coverage(order and order.value, members),
+    coverage=read_coverage(order and order.value, members),
     tokens=last and last.tokens,
     course=course,
     shortage=find_shortage(x for x in records if isinstance(x, Lease)),

@@ -8,7 +8,7 @@ import pytest
 from ddiloco.checks.selftest import devices
 from ddiloco.lm.data import Batch
 from ddiloco.lm.program import build
-from ddiloco.planning import chips, gpus, planner
+from ddiloco.planning import cautions, chips, gpus
 from tests.lm.tiny import tiny_config
 from tests.planning.plan_test import placed
 
@@ -46,7 +46,7 @@ def test_only_grouped_experts_on_gpus_get_a_warning():
   slices = chips.parse_islands("2*h100:8,v6e:2x2")
   (warning,) = gpus.warn_of_experts(CONFIG, slices)
   assert "h100:8" in warning and "all 3 experts" in warning
-  assert warning in planner.warnings(placed(CONFIG, slices=slices), 1.0)
+  assert warning in cautions.warnings(placed(CONFIG, slices=slices), 1.0)
   for keys in ({"capacity_factor": 1.25}, {"experts": 0}, {"experts": 2}):
     assert not list(
       gpus.warn_of_experts(CONFIG.with_keys("model", **keys), slices)

@@ -6,7 +6,7 @@ A formula stands in for the compiler here; tests/gpus has the real one.
 import pytest
 
 from ddiloco.config import from_dict
-from ddiloco.planning import aot, chips, island, plan, planner
+from ddiloco.planning import aot, chips, island, plan, planner, terminal
 from ddiloco.planning.assumptions import Assumptions
 from ddiloco.report.formats import GIB
 from experiments.tpu import config as tpu
@@ -78,7 +78,7 @@ def test_compiled_times_decide_the_batches_that_are_checked(make_plan):
 def test_microbatches_keep_the_batch(make_plan):
   made, learners = make_plan(lambda rows, parts: 7 + rows)
   assert (learners.batch_size, learners.microbatches) == ((48,), (4, 4))
-  assert "no room for 48 sequences (19 GiB needed)" in planner.text(made)
+  assert "no room for 48 sequences (19 GiB needed)" in terminal.text(made)
 
 
 def test_the_batch_is_lowered_if_the_sum_of_gradients_has_no_room(make_plan):

@@ -5,7 +5,7 @@ import dataclasses
 import pytest
 
 from ddiloco.config import ConfigError
-from ddiloco.planning import chips, forecast, plan, planner
+from ddiloco.planning import chips, forecast, plan, planner, terminal
 from ddiloco.planning import costs as costs_lib
 from ddiloco.planning.assumptions import Assumptions, Prices
 from ddiloco.protocol import throttle
@@ -195,7 +195,7 @@ def test_a_plan_is_refused_only_if_its_suggestions_fail_too(memory_gb, refused):
   config = make_config(learners={"count": 5}, sync={"quorum_min": 5})
   made = planner.make_plan(config, SLICES, assumed, compiling=False)
   assert "no round can close" in made.outlook.refusal
-  text = planner.text(made)
+  text = terminal.text(made)
   assert "the config as it is cannot work" in text
   assert ("of memory" in made.refusal) == refused
   assert ("a day: total" in text) != refused

@@ -1,9 +1,9 @@
 """A single stage of `ddiloco plan`, for tests."""
 
-from ddiloco.planning import planner
+from ddiloco.planning import suggestions
 
 
 def advise(asked):
   """The setting that the planner advises, and its suggestions."""
-  draft, _ = planner._draft_advice(asked)
+  draft, _ = suggestions.draft_advice(asked)
   return draft.now, list(draft.suggestions.values())

@@ -12,6 +12,7 @@ from ddiloco.config.types import Wait
 from ddiloco.engine import loading
 from ddiloco.planning import (
   aot,
+  cautions,
   chips,
   costs,
   forecast,
@@ -19,6 +20,7 @@ from ddiloco.planning import (
   pages,
   plan,
   planner,
+  terminal,
 )
 from ddiloco.planning.assumptions import Assumptions, Prices
 from ddiloco.planning.bandwidth import Link
@@ -206,7 +208,7 @@ def test_what_is_suggested_works_and_is_less_with_less_bandwidth(model):
     predicted = forecast.make_forecast(made).prediction
     assert predicted.rounds_per_step == 1 and predicted.merged_share > 0.85
     assert made.exchange.mean_gbps <= gbps
-    assert planner.warnings(made, 0.999) == []
+    assert cautions.warnings(made, 0.999) == []
     assert "sync.overlap_steps" in {item.key for item in suggestions}
     assert all(item.why for item in suggestions)
     kept.append(made.config)
@@ -235,7 +237,7 @@ def test_a_smaller_interval_is_only_offered_with_its_price(
     return made
 
   first = make(keep_progress=keeps)
-  flags = re.findall(r"--config.sync.(\w+)=(\d+)", planner.text(first))
+  flags = re.findall(r"--config.sync.(\w+)=(\d+)", terminal.text(first))
   assert bool(flags) == (interval < 24)
   if flags:
     second = make(**{key: int(value) for key, value in flags})
@@ -256,7 +258,7 @@ def test_one_bit_is_offered_only_where_it_lowers_a_high_interval():
     return planner.make_plan(config, slices, assumed, compiling=False)
 
   slow, followed = make(0.2), make(0.2, up="sign1")
-  assert "--config.codec.up=sign1" in planner.text(slow)
+  assert "--config.codec.up=sign1" in terminal.text(slow)
   before, after = (
     x.suggested_outlook.forecast.real_interval_steps for x in (slow, followed)
   )
@@ -324,7 +326,8 @@ def test_the_real_interval_is_suggested_if_steps_are_overwritten():
 def test_a_token_budget_is_divided_by_the_real_interval(model):
   def has_few_merges(latency_s):
     config = large(stop={"tokens": 10**10})
-    found = planner.warnings(placed(config, model, {"latency_s": latency_s}), 1)
+    setting = placed(config, model, {"latency_s": latency_s})
+    found = cautions.warnings(setting, 1)
     return any("merges; with so few" in line for line in found)
 
   assert has_few_merges(latency_s=5.0) and not has_few_merges(latency_s=0.001)
@@ -430,7 +433,7 @@ def test_a_small_model_has_fewer_fragments():
 def test_shards_of_the_syncer_count(shards, told):
   config = large(syncer={"shards": shards})
   setting = placed(config, assumed={"syncer_latency_s": 0.04})
-  found = planner.warnings(setting, 1.0)
+  found = cautions.warnings(setting, 1.0)
   assert any("a syncer takes" in line for line in found) == told
 
 
@@ -480,7 +483,7 @@ def test_data_parallel_training_has_one_island():
   ],
 )
 def test_what_cannot_work_is_told(groups, assumed, words):
-  found = planner.warnings(placed(large(**groups), assumed=assumed), 0.9)
+  found = cautions.warnings(placed(large(**groups), assumed=assumed), 0.9)
   assert any(words in line for line in found), found
 
 
@@ -489,7 +492,7 @@ def test_what_cannot_work_is_told(groups, assumed, words):
 )
 def test_small_islands_among_large_ones(model, count, words):
   slices = chips.parse_islands("v5p:2x2x1,v6e:16x16")[:count]
-  found = planner.warnings(placed(large(), model, slices=slices), 1.0)
+  found = cautions.warnings(placed(large(), model, slices=slices), 1.0)
   assert any(words in line for line in found)
 
 
@@ -500,7 +503,7 @@ def test_a_plan_is_json_text_and_page(monkeypatch):
   monkeypatch.setattr(aot, "available", lambda: False)
   made = planner.make_plan(large(), TWO_KINDS, FAST, compiling=False)
   assert "islands" in json.loads(json.dumps(dataclasses.asdict(made)))
-  text = planner.text(made)
+  text = terminal.text(made)
   for words in (
     "v6e:8x8",
     "analytic step times: without libtpu no step was compiled",
@@ -509,7 +512,7 @@ def test_a_plan_is_json_text_and_page(monkeypatch):
     "real H",
   ):
     assert words in text
-  page = Page(pages.plan(made, planner.text(made)))
+  page = Page(pages.plan(made, terminal.text(made)))
   assert "v6e:8x8" in page.text and len(page.figures) == 3
   weights = sum(row["merge_weight"] for row in made.islands)
   assert weights == pytest.approx(1.0)

@@ -13,6 +13,7 @@ from ddiloco.planning import (
   plan,
   planner,
   speed,
+  terminal,
 )
 from ddiloco.planning.assumptions import Assumptions, Prices
 from tests.planning import helpers
@@ -102,7 +103,7 @@ def test_the_plan_for_two_machines():
   slices = chips.parse_islands("2*h100:8")
   assumed = Assumptions(wan_gbps=10, syncer_gbps=0)
   made = planner.make_plan(make_config(FUSED), slices, assumed, compiling=False)
-  text = planner.text(made)
+  text = terminal.text(made)
   for shown in " ".join(text.split()), pages.plan(made, ""):
     assert "ASSUMED" in shown and "an MFU of 40% on h100:8" in shown
     assert "--mfu" in shown and "ddiloco selftest" in shown

@@ -6,6 +6,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from ddiloco.protocol import data_order, messages, wire
+from ddiloco.protocol.coverage import read_coverage
 from ddiloco.protocol.data_order import (
   ALL,
   DataOrder,
@@ -102,8 +103,8 @@ def test_a_record_that_makes_no_sense_is_refused(change):
 def test_the_coverage_does_not_fall_while_a_learner_restarts():
   order, read = claimed(started(), 0, Reading("", BATCH), 1), 50 * BATCH
   member = messages.Member("run", 0, 1, "n", "host", 7, next_sample=read)
-  before = data_order.read_coverage(messages.encode(order), [member])
+  before = read_coverage(messages.encode(order), [member])
   assert before.coverage == read / SAMPLES
   # The next process has registered, but has not claimed yet.
   restarted = replace(member, incarnation=2)
-  assert data_order.read_coverage(messages.encode(order), [restarted]) == before
+  assert read_coverage(messages.encode(order), [restarted]) == before

@@ -7,7 +7,7 @@ import pytest
 
 from ddiloco.config import Config
 from ddiloco.engine.learner.guard import make_finite
-from ddiloco.protocol.data_order import Coverage
+from ddiloco.protocol.coverage import Coverage
 from ddiloco.protocol.guard.conduct import LOSS_UNIT, to_integer
 from ddiloco.protocol.messages import (
   Change,

@@ -12,7 +12,8 @@ from ddiloco.config import faults as fault_script
 from ddiloco.engine.data.claims import Feed
 from ddiloco.lm.data import Data, Labels
 from ddiloco.lm.tokens.order import Reader
-from ddiloco.protocol import data_order, keys, messages
+from ddiloco.protocol import keys, messages
+from ddiloco.protocol.coverage import read_coverage
 from ddiloco.sim.compute import NullCompute
 from ddiloco.sim.faults import FaultRunner
 from ddiloco.sim.world import STOPPED, World
@@ -127,7 +128,7 @@ class Run:
     lives = keys.newest_lives(exchange.list(keys.MEMBERS)).items()
     records = [exchange.peek(keys.member(*life)) for life in lives]
     members = [messages.decode(messages.Member, data) for data in records]
-    return data_order.read_coverage(exchange.peek(keys.DATA_ORDER), members)
+    return read_coverage(exchange.peek(keys.DATA_ORDER), members)
 
 
 def before_repeat(samples):

@@ -20,7 +20,7 @@ from ddiloco.config import Config, ConfigError, learner_value, resolver, values
 from ddiloco.engine import loading
 from ddiloco.lm import corpus_size
 from ddiloco.lm.corpus_size import Size
-from ddiloco.planning import planner, speed
+from ddiloco.planning import planner, speed, terminal
 from ddiloco.planning.assumptions import Assumptions
 from ddiloco.planning.chips import Slice
 from ddiloco.planning.planner import Plan
@@ -246,7 +246,7 @@ def _describe_duration(days: float | None, islands: Sequence[Slice]) -> str:
   chips = sum(island.chips for island in islands)
   if days is None:
     return f"not known; each day takes {count(24 * chips)} chip-hours"
-  time, hours = planner.describe_days(days), _round(24 * days * chips)
+  time, hours = terminal.describe_days(days), _round(24 * days * chips)
   return f"at the assumed speed, {time} after the start-up, {hours} chip-hours"
 
 

@@ -12,7 +12,8 @@ from ddiloco.engine import objects
 from ddiloco.engine.ports import run_calls
 from ddiloco.engine.records import read_record
 from ddiloco.engine.watchdog import REST_MAX_NS, IdleMeter
-from ddiloco.protocol import data_order, keys, messages, rounds, wire
+from ddiloco.protocol import keys, messages, rounds, wire
+from ddiloco.protocol.coverage import Coverage, read_coverage
 from ddiloco.protocol.messages import Commit, Lease, Member
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.schedule import make_schedule
@@ -57,7 +58,7 @@ class View:
     default_factory=dict
   )
   live: LiveConfig = LiveConfig()  # of the run
-  coverage: data_order.Coverage | None = None  # of the training data
+  coverage: Coverage | None = None  # of the training data
   leases: dict[int, Lease] = dataclasses.field(default_factory=dict)  # by shard
   _lags: LagTracker = dataclasses.field(
     default_factory=LagTracker, init=False, compare=False
@@ -225,7 +226,7 @@ class Monitor:
     if self.view.members != known:
       item = self._exchange.get(keys.DATA_ORDER)
       members = self.view.members.values()
-      self.view.coverage = data_order.read_coverage(
+      self.view.coverage = read_coverage(
         item and item.value, members
       )
 
