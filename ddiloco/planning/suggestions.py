@@ -51,7 +51,7 @@ class Suggestion:
     return f"{self.key} = {self.value}{change}: {self.why}"
 
 
-def draft_advice(asked: Setting) -> tuple[Draft, Setting | None]:
+def draft_advice(asked: Setting) -> tuple[Proposal, Setting | None]:
   """The suggestions, and a setting with a smaller H if there is one."""
   sync, shorter = asked.config.sync, None
   if asked.config.algorithm == "decoupled_diloco" and (
@@ -67,13 +67,13 @@ def draft_advice(asked: Setting) -> tuple[Draft, Setting | None]:
         "sync.interval_steps", draft.now.config.sync.interval_steps, why
       )
   else:
-    draft = Draft(asked)
+    draft = Proposal(asked)
     _share_out(draft)
   shares.make_shares(config_lib.from_dict(draft.now.config.to_dict()))
   return draft, shorter
 
 
-def _keep_interval(asked: Setting) -> Draft:
+def _keep_interval(asked: Setting) -> Proposal:
   """Chooses the exchange for the config's H, with its fragments if they do."""
   sync = asked.config.sync
   interval = sync.interval_steps
@@ -83,7 +83,7 @@ def _keep_interval(asked: Setting) -> Draft:
   return draft
 
 
-def _choose_interval(asked: Setting) -> Draft:
+def _choose_interval(asked: Setting) -> Proposal:
   """Chooses the exchange with the smallest H that it can keep up with."""
   draft = _choose_exchange(asked, _INTERVAL_MAX)
   if not draft.keeps:
@@ -98,7 +98,7 @@ def _choose_interval(asked: Setting) -> Draft:
   return _shorten_interval(draft)
 
 
-def _shorten_interval(draft: Draft) -> Draft:
+def _shorten_interval(draft: Proposal) -> Proposal:
   """Halves H as long as the links and the syncer keep up."""
   for interval in _SHORT_INTERVALS:
     shorter = _choose_exchange(draft.asked, interval)
@@ -118,9 +118,9 @@ def _shorten_interval(draft: Draft) -> Draft:
 
 def _choose_exchange(
   asked: Setting, interval_max: int, fragments: int = 0
-) -> Draft:
+) -> Proposal:
   """With a number of `fragments`, it starts from them and the config's H."""
-  draft = Draft(asked, interval_max)
+  draft = Proposal(asked, interval_max)
   _share_out(draft)
   _begin(draft, fragments)
   healed = True
@@ -134,7 +134,7 @@ def _choose_exchange(
   return draft
 
 
-class Draft:
+class Proposal:
   """A setting whose config is being changed."""
 
   def __init__(self, asked: Setting, interval_max: int = _INTERVAL_MAX):
@@ -179,7 +179,7 @@ class Draft:
         )
 
 
-def _share_out(draft: Draft) -> None:
+def _share_out(draft: Proposal) -> None:
   """Chooses one learner an island, with a batch that suits its speed."""
   islands, config = draft.asked.islands, draft.asked.config
   count, times = len(islands), [island.step_s for island in islands]
@@ -206,7 +206,7 @@ def _share_out(draft: Draft) -> None:
     draft.choose("sync.quorum_min", 0, why)
 
 
-def _begin(draft: Draft, fragments: int) -> None:
+def _begin(draft: Proposal, fragments: int) -> None:
   """Chooses what suits most runs: two bits, the paper's schedule, K = 1."""
   codec, chosen = draft.asked.config.codec, "as the config has it"
   up, why = TWO_BITS, "about two bits for each value, for the loss of int4"
@@ -261,7 +261,7 @@ def _begin(draft: Draft, fragments: int) -> None:
   draft.choose("sync.quorum_min", 1, why)
 
 
-def _cover_round(draft: Draft) -> None:
+def _cover_round(draft: Proposal) -> None:
   """Chooses a tau with which the syncer can overlap consecutive rounds."""
   sync = draft.now.config.sync
   steps = draft.now.exchange.round_s / draft.now.step_s
@@ -274,7 +274,7 @@ def _cover_round(draft: Draft) -> None:
   draft.choose("sync.overlap_steps", tau, why)
 
 
-def _adopt_interval(draft: Draft, real: float, cause: str) -> bool:
+def _adopt_interval(draft: Proposal, real: float, cause: str) -> bool:
   """Raises H to the real H, and returns whether that changed it."""
   if draft.keeps:
     return False  # A low H costs nothing, and helps when the links recover.
@@ -287,7 +287,7 @@ def _adopt_interval(draft: Draft, real: float, cause: str) -> bool:
   return True
 
 
-def _heal(draft: Draft, key: str, what: str) -> bool:
+def _heal(draft: Proposal, key: str, what: str) -> bool:
   """Sets the key that heals a finding to its next value, if there is one."""
   sync, exchange = draft.now.config.sync, draft.now.exchange
   shards = draft.now.config.syncer.shards

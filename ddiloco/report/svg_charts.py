@@ -45,7 +45,7 @@ class Row(NamedTuple):
   summary: str  # It is shown at the right edge.
   values: Sequence[float] = ()
   mean_and_ends: Sequence[float] = ()
-  is_doubtful: bool = False
+  caveat: str = ""  # It is shown below the label, and colours the interval.
 
 
 def draw_lines(lines: Mapping[str, Line], x_title: str, y_title: str) -> str:
@@ -88,7 +88,10 @@ def draw_lines(lines: Mapping[str, Line], x_title: str, y_title: str) -> str:
 
 def draw_rows(rows: Sequence[Row], title: str, *, marks_zero: bool) -> str:
   """Returns a chart in which each row's label stands above its interval."""
-  labels = [textwrap.fill(row.label, _ROW_CHARACTERS) for row in rows]
+  labels = [
+    f"{textwrap.fill(x.label, _ROW_CHARACTERS)}\n{x.caveat}".strip()
+    for x in rows
+  ]
   heights = [label.count("\n") + 2.3 for label in labels]  # in lines of text
 
   def draw(axes: Axes) -> None:
@@ -97,7 +100,7 @@ def draw_rows(rows: Sequence[Row], title: str, *, marks_zero: bool) -> str:
       axes.axhline(top, color="#bbb", linewidth=0.4)
       _write_above(axes, top + 0.25, label, row.summary)
       top += height
-      y, colour = top - 0.65, _RED if row.is_doubtful else _BLUE
+      y, colour = top - 0.65, _RED if row.caveat else _BLUE
       axes.plot(row.values, [y] * len(row.values), "|", color="#888", ms=5)
       if row.mean_and_ends:
         mean, *ends = row.mean_and_ends

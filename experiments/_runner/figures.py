@@ -110,8 +110,7 @@ def _plan_effects(
   data: list[Sequence[object]] = []
   for claim in measured:
     item, label, finding = effects.describe(claim)
-    if caveat := results.get(caveats.KEY, {}).get(claim.text):
-      label += f" ({caveat})"
+    caveat = results.get(caveats.KEY, {}).get(claim.text, "")
     ours, theirs = (
       points_lib.select_best(results, "loss", labels)
       for labels in (claim.of, claim.over or {})
@@ -124,11 +123,11 @@ def _plan_effects(
     error = f" ± {gap.high - gap.mean:.2f}" if gap.n > 1 else " (one seed)"
     summary = f"{gap.mean:+.2f}{error}"
     rows.append(
-      svg_charts.Row(label, summary, [*gaps.values()], gap[:3], bool(caveat))
+      svg_charts.Row(label, summary, [*gaps.values()], gap[:3], caveat)
     )
-    data += _list_seeds((label, item, finding), gaps)
+    data += _list_seeds((label, item, finding, caveat), gaps)
   title = f"change in {_LOSS_TITLE}, %"
-  head = "comparison", "item", "finding", "seed", "percent"
+  head = "comparison", "item", "finding", "caveat", "seed", "percent"
   return Section(
     "A dot is the mean effect, a bar its 95% interval, and a tick one seed.",
     {

@@ -153,8 +153,6 @@ def _compare(
   }
   pairs.pop("recipe", None)  # It only chooses the values of other keys.
   pairs.pop("eval.every_rounds", None)  # Evaluations do not affect training.
-  if current.learners.count == 1:  # The guard needs peers.
-    pairs = {k: x for k, x in pairs.items() if k not in settings.STRICT_GUARD}
   changes = {key: pair for key, pair in pairs.items() if pair[0] != pair[1]}
   has_other_inputs = (
     first["code_version"] == code_version() and first["told"] != today.told

@@ -189,7 +189,7 @@ def test_wrong_flags_end_the_command_before_any_run(tmp_path):
     "gap --config=quickstart": "--config is for the study `ablations`",
     "ablations --config=absent.py": "neither a file nor a shipped config",
     "ablations --config.model.widht=3": "Did you mean",
-    "ablations --config=quickstart --tokens=1M,2M": "takes one budget",
+    "ablations --config=quickstart --tokens=1M,2M": "take one budget",
     "ablations --config=quickstart --only=run=failures": "cannot apply",
   }
   outcomes = commands(tmp_path, *(f"{x} --output=out" for x in problems))

@@ -13,7 +13,8 @@ from tests.live.processes import ROOT
 PROGRAM = """
 from experiments.perf import large_host, peer_hosts, peers, targets
 assert targets.page() == (targets.HERE / "README.md").read_text("utf-8")
-assert "| a learner's step, relative to PyTorch | " in targets.page()
+assert "| speed relative to transformers | " in targets.page()
+assert "release 0." not in targets.page()
 assert "\\n| SmolLM2-135M | dd" in targets.page()
 results = targets._collect([
   targets.TitledTarget("a", 1, title="first"),

@@ -103,7 +103,7 @@ BAD_COMMANDS = {
   "paper --output=out --tokens=1M": (1, "Leave out --tokens"),
   "paper --output=out --quick --publish": (1, "needs the whole study"),
   "timed.py --output=out --tokens=100000": (2, "Leave out --tokens"),
-  "unlike --output=out --tokens=2k": (1, "inner.warmup = 150528: .*Raise"),
+  "ablations --output=out --tokens=2k": (1, "Pass --tokens=98304 or more"),
 }
 
 

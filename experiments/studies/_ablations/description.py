@@ -59,7 +59,7 @@ def describe_untuned_rates(base: BaseRun) -> str:
     'half of the rate of "DP" on fewer machines',
   ]
   sentences.append(
-    "These values were tuned only for the published model and length: "
+    "These values were tuned only for our model and its usual length: "
     f"{'; '.join(borrowed)}. **A verdict that is marked "
     f'"{caveats.UNTUNED}" may change its sign with other rates.** `--tune` '
     "tunes them first."
