@@ -50,8 +50,7 @@ A step on fewer slices counts in proportion. |
 | time to rejoin | The time from a learner's restart to its first merge. |
 | steps lost in rejoining | That time in steps, less the H steps that the \
 paper allows. |
-| core minutes | The CPU time of the whole study. "over" means that some runs \
-did not record theirs. |
+| core minutes | The CPU time of the whole study. |
 
 An empty cell was not recorded or does not apply. The raw results hold every run
 and its settings, some under shorter labels than the pages show. Learners have
@@ -65,9 +64,6 @@ preset. The training text has 11.4 M tokens, so longer runs repeat it.
 **Hardware.** All studies ran on two shared CPU cores, of an AMD EPYC or an
 Intel Xeon. Except in the runs of SmolLM2, time is simulated, so the machine
 affects only the core minutes and floating-point rounding.
-
-**Other studies.** `ddiloco study --list` also names a few studies that have no
-published results.
 """
 
 

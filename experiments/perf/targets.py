@@ -170,7 +170,7 @@ def page() -> str:
     figures = "".join(map(_describe_results, sorted(files[name])))
     figures = figures or "No results have been published.\n\n"
     parts.append(
-      f"## {name}\n\n{title}\n\n{figures}How to measure it:\n\n{method}\n"
+      f"## {name}\n\n{title}\n\n{figures}Method:\n\n{method}\n"
     )
   return "\n".join(parts)
 

@@ -19,11 +19,17 @@ Both sides decay their learning rate linearly. Their rates and batch come from
 a search, which is not shipped, with half the width and another seed. Its best
 rates are halved here, and its batch is doubled; that transfer was not tested.
 The learners' rate and number were chosen with the outer step of `recipe=rda`,
-on other seeds. A run takes up to 90 minutes of one core.
+on other seeds. A run takes about 45 minutes of one core.
 
 Findings:
 
-PENDING
+Sixteen learners that restart after each failure reach their loss in a fifth of
+the time of a job that restarts too. On equal tokens, they end 0.5% above
+data-parallel training, which is within the noise. So is their lead over an
+elastic job. [Muon](ablations.md) is a stronger baseline for a smaller model.
+
+The runs "data-parallel" and "elastic data-parallel" are of an earlier release.
+Today's restarting job repeats the first seed's loss of the former within 0.04%.
 """
 
 from ..study import Study

@@ -4,7 +4,8 @@ Four learners take steps of one second, with the default settings and a model of
 1.5 B parameters. Only the protocol and its transfers are simulated. One learner
 is killed and comes back without a checkpoint. A label gives the steps in which
 a learner's link carries one f32 copy of the model. The time to rejoin lasts
-from the restart until the learner's first update is merged.
+from the restart until the learner's first update is merged. Outer steps have
+two bits throughout, as after the codec's warm-up.
 
 We read the paper's figure as follows. A new learner needs three copies, the
 parameters and AdamW's moments, and its link carries one more in every H steps.

@@ -7,8 +7,8 @@ between operations than an accelerator does.
 
 Findings:
 
-bfloat16 ends 0.3% above float32 on average. The seeds differ by more than
-that, so three of them cannot show whether it is behind at all.
+bfloat16 ends 0.4% above float32 on average. Three seeds cannot show whether it
+is behind at all.
 """
 
 from ..study import Study, loss_over

@@ -27,3 +27,15 @@ def test_other_pages_use_every_term_of_the_glossary():
   text = " ".join(" ".join(PAGES[x].split()) for x in PAGES if x != GLOSSARY)
   assert len(terms) > 40
   assert not [x for x in terms if not re.search(rf"(?i)\b{x}", text)]
+
+
+def test_the_written_manual_has_at_most_40000_words():
+  pages = [x for x in WRITTEN if x.startswith("docs/")]
+  pages += ["README.md", "CONTRIBUTING.md"]
+  assert sum(len(PAGES[x].split()) for x in pages) <= 40_000
+
+
+@pytest.mark.parametrize("page", WRITTEN)
+def test_a_page_has_the_fields_terms_and_no_placeholder_for_the_source(page):
+  odd = r"\b(un)?like data|takes? a version|gradient sizes|HOST/PATH"
+  assert not re.search(odd, " ".join(PAGES[page].split()))
