@@ -100,7 +100,8 @@ def test_the_stated_gain_on_unlike_data_follows_from_the_runs(corpus):
     1 - losses[f"{corpus}, learners", seed] / losses[f"{corpus}, DP", seed]
     for seed in {x["seed"] for x in runs}
   )
-  stated = rf"{100 * gain:.1f}% ± [\d.]+ below\*\*[^*|]* {corpus}"
+  side = "below" if gain > 0 else "above"
+  stated = rf"{100 * abs(gain):.1f}% ± [\d.]+ {side}\*\*[^*|]* {corpus}"
   assert re.search(stated, read_section("README.md", "Results"))
 
 

@@ -84,8 +84,8 @@ def _islands_table(islands: Sequence[dict[str, Any]]) -> list[str]:
 
 def _exchange_table(plan: Plan) -> list[str]:
   step_s = min(island["step_s"] for island in plan.islands)
-  times = ("round", "send", "syncer", "merge", "fetch", "usual")
-  times += ("slack", "grace")
+  times = ["round", "send", "syncer", "merge", "fetch", "usual"]
+  times += ["slack", "grace"]
   exchanges = {"asked": plan.exchange, "suggested": plan.suggested_exchange}
   rows = [
     (

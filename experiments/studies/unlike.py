@@ -16,8 +16,8 @@ all four parts. The study `unlike_tuning` tuned both sides on seed 9.
 
 Findings:
 
-**The learners end 0.3% below DP on the domains, which is within the noise, and
-1.2% below it on the languages.** Only DP's betas and warm-up were tuned. That
+**The learners end 1.1% above DP on the domains, which is within the noise, and
+1.3% below it on the languages.** Only DP's betas and warm-up were tuned. That
 gained it up to 1.7%, so a baseline with only a tuned rate would flatter the
 learners. The model is tiny and the runs are short, so check this at your size.
 """
