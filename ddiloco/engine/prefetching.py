@@ -28,9 +28,7 @@ values travel in parts.
 A new bucket serves about 5,000 reads per second. So the learners together
 prefetch at most 2,000 times per second, and so do the syncer's shards. When
 reads are scarce, keys that are not being read come first.
-
-All learners together prefetch at most 2,000 times a second, and so does the
-syncer. Runs that share a bucket do not share that limit.
+Runs that share a bucket do not share that limit.
 """
 
 import collections

@@ -20,9 +20,9 @@ The arrays of another code version's event logs must match bit for bit if the
 processor type and the libraries are the same, and `XLA_FLAGS` has no compiler
 flags. Otherwise they are compared by distance.
 
-That finds a wrong model, wrong data or a broken history, but not one slightly
-wrong update. With compression, correct parameters can deviate by 20% after a
-few hundred rounds, so the losses decide.
+Distances show a wrong model, wrong data or a broken history, but not one
+slightly wrong update. With compression, correct parameters can deviate by 20%
+after a few hundred rounds, so the losses decide.
 """
 
 import json

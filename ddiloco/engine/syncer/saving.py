@@ -22,8 +22,8 @@ resume can change the model. Whichever shard has that commit writes it.
 The syncer reads a point back before it deletes an older one, unless all places
 are taken. Learners take no part, and nothing crosses their links.
 
-That wait has not been timed for a large model. If a syncer keeps running while
-several learners are killed, the first one that returns alone gets no point.
+A resume's wait has not been timed for a large model. If a syncer keeps running
+while several learners are killed, the first that returns alone gets no point.
 """
 
 import logging

@@ -1,6 +1,6 @@
 """The processes of an island: how they meet, tell each other lines, and end.
 
-Such an island sets `jax_traceback_in_locations_limit` to 0, so its profiles
+They set `jax_traceback_in_locations_limit` to 0, so an island's profiles
 name operations but no source lines.
 """
 
