@@ -156,7 +156,11 @@ class Bound(plain.Training):
       return update
     theirs, offer = self.engine.updates[key]
     error = measure_error(update.gradient.values(), theirs)
-    assert error < 0.01, f"update {key}"
+    # A block's bfloat16 scale may be rounded the other way, which changes all
+    # values of a small fragment. Their codes must then all be equal.
+    pairs = zip(update.gradient.values(), theirs, strict=True)
+    has_same_codes = all(np.allclose(*x, rtol=2**-7, atol=0) for x in pairs)
+    assert error < 0.01 or has_same_codes, f"update {key}"
     assert (update.steps, update.tokens) == (offer.steps, offer.tokens), (
       "update"
     )
