@@ -243,7 +243,7 @@ def test_extend_says_why_it_repeats_runs_of_other_code(tmp_path):
     write(first / f"{name}.json", json.dumps(other))
   ((code, text),) = commands(tmp_path, "headline_1m --output=out --extend")
   assert "cannot reuse 12 published runs of headline_1m" in text
-  assert "made with other code (0.6.0+" in text
+  assert re.search(r"made with other code \(0.11.0\+\w+, 0.6.0\+", text)
   assert code == 1 and ".31 was made by ddiloco 0.0.1+abc, but this is" in text
 
 
