@@ -51,6 +51,11 @@ def make_linear_decay(tokens: int) -> Keys:
   }
 
 
+def make_curve(rounds: int) -> Keys:
+  """The keys that evaluate a run of so many rounds on its way."""
+  return {"eval.every_rounds": Scaled(rounds // _EVALUATIONS + 1)}
+
+
 def make_run(count: int, *, fails: bool, share: float = 1) -> Keys:
   """The keys of a headline's run on a share of its tokens."""
   tokens = round(share * count_tokens(WIDTH))
@@ -59,7 +64,7 @@ def make_run(count: int, *, fails: bool, share: float = 1) -> Keys:
   keys |= {
     "more_tokens": share - 1,
     "inner.learning_rate": _BASELINE_RATE if count == 1 else _RATE,
-    "eval.every_rounds": Scaled(steps // _EVALUATIONS + 1),
+    **make_curve(steps),
   }
   if count == 1:
     keys |= FREE_SYNC

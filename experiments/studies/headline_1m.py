@@ -28,8 +28,8 @@ the time of a job that restarts too. On equal tokens, they end 0.5% above
 data-parallel training, which is within the noise. So is their lead over an
 elastic job. [Muon](ablations.md) is a stronger baseline for a smaller model.
 
-The runs "data-parallel" and "elastic data-parallel" are of an earlier release.
-Today's restarting job repeats the first seed's loss of the former within 0.04%.
+The restarting job's first seed confirms the loss of "data-parallel" within
+0.04%. The elastic job's runs have no such confirmation.
 """
 
 from ..study import Study

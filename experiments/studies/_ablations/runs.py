@@ -6,7 +6,6 @@ import functools
 from ddiloco.config import Config, InnerConfig
 
 from ... import study
-from ..._runner.inputs import Scaled
 from .. import _million, finetune
 from .._clusters import failing_throughout, grown
 from .._paper import ALONE, PAPER
@@ -18,7 +17,6 @@ INNER_RATE, OUTER_RATE = "inner.learning_rate", "outer.learning_rate"
 _STEP_S = 0.5  # of simulated time
 # `grown` and the fine-tuning run count their tokens in steps of this size.
 _USUAL_STEP_TOKENS = 2048
-_EVALUATIONS = 8  # in a loss curve
 _EAGER_ROUNDS = 6  # in each step, if every update closes a round
 _FINE_TUNING_TOKENS = 100_000
 _SHORT_STEPS = 400  # or a quarter of the base run's, if those are fewer
@@ -109,7 +107,7 @@ class Methods:
   def make_curve(self, tokens: int, rounds_per_step: int = 1) -> Keys:
     """Returns the keys that evaluate a run of so many tokens on its way."""
     rounds = rounds_per_step * tokens // self.base.step_tokens
-    return {"eval.every_rounds": Scaled(rounds // _EVALUATIONS + 1)}
+    return _million.make_curve(rounds)
 
   def _fits(self, size: int, parts: int) -> bool:
     return not size % parts and size // parts <= self.base.microbatch
