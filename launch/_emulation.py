@@ -12,7 +12,7 @@ from ml_collections import config_flags
 from ddiloco.cluster import devices
 from ddiloco.cluster.gcloud import placement
 from ddiloco.config import Config, ConfigError, learner_value
-from ddiloco.live.run import workdir as workdir_lib
+from ddiloco.live.run import stored_run
 from ddiloco.planning import chips, emulation
 from ddiloco.report import workdir as report_workdir
 
@@ -74,7 +74,7 @@ def _read_stored(workdir: pathlib.Path) -> str:
     return ""
   with contextlib.closing(common.open_exchange(workdir)) as exchange:
     # A start that has failed does not bind the next one, if that has a config.
-    is_bound = common.CONFIG.value is None or workdir_lib.has_run(exchange)
+    is_bound = common.CONFIG.value is None or stored_run.has_run(exchange)
   return text if is_bound else ""
 
 

@@ -8,7 +8,7 @@ from absl import flags
 
 from ddiloco.config import Config, ConfigError
 from ddiloco.live.log import logger
-from ddiloco.live.run import workdir as workdir_lib
+from ddiloco.live.run import stored_run
 from ddiloco.planning.chips import Slice
 from ddiloco.store.interface import ExchangeError
 
@@ -80,6 +80,6 @@ def _has_begun(wait_s: float) -> bool | None:
   try:
     exchange = common.open_exchange_at(common.EXCHANGE.value, deadline_s=wait_s)
     with contextlib.closing(exchange):
-      return workdir_lib.has_run(exchange)
+      return stored_run.has_run(exchange)
   except ConfigError, ExchangeError:
     return None

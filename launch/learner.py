@@ -24,7 +24,7 @@ from ddiloco.config import Config, ConfigError, check_learner, learner_value
 from ddiloco.live import devices as devices_lib
 from ddiloco.live import patrol
 from ddiloco.live.run import free_number
-from ddiloco.live.run.workdir import store_options
+from ddiloco.live.run.exchanges import store_options
 
 from . import _claims, command, common
 

@@ -27,6 +27,7 @@ from ddiloco.config import Config, ConfigError
 from ddiloco.config.faults import Fault
 from ddiloco.config.types import Exit, Status
 from ddiloco.live import terminal
+from ddiloco.live.run import exchanges, resolving, stored_run
 from ddiloco.live.run import workdir as workdir_lib
 from ddiloco.report.wording import printable
 from ddiloco.report.workdir import RESOLVED
@@ -108,10 +109,10 @@ def _complete_results(
   if learners and is_new:  # The run has ended without this workdir.
     machines.check_finished(exchange, config)
   else:
-    stored = workdir_lib.config_of_run(workdir, exchange)
+    stored = stored_run.config_of_run(workdir, exchange)
     common.refuse_unused_changes(stored, config)
   if is_new:
-    workdir_lib.settle_config(workdir, config, started=True)
+    resolving.settle_config(workdir, config, started=True)
   evaluated = cluster is None and finishing.evaluate(
     exchange, config, workdir, arguments, min(learners, default=0)
   )
@@ -138,28 +139,28 @@ def train(
 
   arguments = (f"--workdir={workdir}", *common.whereabouts(exchange))
   with workdir_lib.lock(workdir), terminal.optional_output():
-    started = workdir_lib.has_run(exchange)
+    started = stored_run.has_run(exchange)
     workdir_lib.claim(workdir, exchange)
-    config = workdir_lib.resolve_config(
+    config = resolving.resolve_config(
       workdir, config, started=started, learners=len(learners)
     )
     if started and learners:
       machines.check_settings(exchange, config)
-    if started and (over := workdir_lib.if_over(exchange, config)):
+    if started and (over := stored_run.if_over(exchange, config)):
       _complete_results(workdir, config, exchange, arguments, cluster, learners)
       print(printable(f"{over}\nreport: {workdir / report.REPORT}"))
       return Exit.OK
-    workdir_lib.check_releases(exchange)
+    exchanges.check_releases(exchange)
     if started and cluster is None:
       own = learners or range(config.learners.count)
       machines.check_learners(exchange, config, workdir, own)
     if started:
       before = finishing.BeforeResume(exchange, config, workdir)
-      for sentence in workdir_lib._request_changes(exchange, config):
+      for sentence in stored_run.request_changes(exchange, config):
         print(printable(sentence))
     else:
       common.print_recipe(config)
-    workdir_lib.settle_config(workdir, config, started=started)
+    resolving.settle_config(workdir, config, started=started)
     supervisor = Supervisor(
       config,
       workdir=workdir,
@@ -180,7 +181,7 @@ def train(
     no_report = (
       supervisor.exit in (Exit.USER_ERROR, Exit.DAMAGED) or supervisor.lost
     )
-    if no_report or not workdir_lib.has_run(exchange):
+    if no_report or not stored_run.has_run(exchange):
       return supervisor.exit
     print(report.text(report.write(exchange, workdir)))
     if status is Status.STOPPED:

@@ -21,7 +21,7 @@ from absl import flags
 from ddiloco.config import OWN_LOOP, Config, ConfigError
 from ddiloco.config.types import Exit
 from ddiloco.engine import restoring
-from ddiloco.live.run import releases, restore
+from ddiloco.live.run import exchanges, releases, resolving, restore, stored_run
 from ddiloco.live.run import workdir as workdir_lib
 from ddiloco.protocol import numbering
 from ddiloco.report import folders
@@ -83,7 +83,7 @@ def main() -> int:
   workdir = common.workdir()
   source = common.open_exchange(workdir)
   releases.substitute_first_commit(source, workdir)
-  workdir_lib.has_run(source)  # refuses one without arrays
+  stored_run.has_run(source)  # refuses one without arrays
   if ROUND.value is not None and NEWEST.value:
     raise ConfigError("--round and --newest: give one of them.")
   if ROUND.value is None and not NEWEST.value:
@@ -106,7 +106,7 @@ def main() -> int:
     config = common.config(workdir)
   else:
     config = restore.config_of(source, workdir, LEARNERS.value)
-  config = workdir_lib.deal_cores(config)
+  config = resolving.deal_cores(config)
   url = workdir_lib.exchange_url(into, INTO_EXCHANGE.value)
   target = common.open_exchange_at(url)
   if NEWEST.value:
@@ -121,7 +121,7 @@ def main() -> int:
   config = restore._with_own_checkpoints(given, source, workdir)
   folders.refuse_foreign(into)
   workdir_lib.check_run(into, target)
-  workdir_lib.check_vacant(target)
+  exchanges.check_vacant(target)
   is_new = not into.exists()
   into.mkdir(parents=True, exist_ok=True)
   with workdir_lib.lock(into):
@@ -132,8 +132,8 @@ def main() -> int:
         shutil.rmtree(into)
       raise
     workdir_lib.claim(into, target)
-    workdir_lib.settle_config(into, config, started=True)
-  _announce(into, cut, workdir_lib.config_of_run(workdir, source), config)
+    resolving.settle_config(into, config, started=True)
+  _announce(into, cut, stored_run.config_of_run(workdir, source), config)
   if config.live.checkpoints != given.live.checkpoints:
     print(
       "Its checkpoints are kept apart from the original run's. If you resume "

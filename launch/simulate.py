@@ -17,6 +17,7 @@ from absl import flags
 
 from ddiloco.cluster import devices
 from ddiloco.config import Config, ConfigError, files
+from ddiloco.live.run import exchanges, resolving, stored_run
 from ddiloco.live.run import workdir as workdir_lib
 from ddiloco.protocol.messages import Commit
 
@@ -73,14 +74,14 @@ def simulate(
     train_copy = plain.prepare(COMPUTE.value, config, script, workdir)
   with workdir_lib.lock(workdir):
     store = common.open_exchange(workdir)
-    if workdir_lib.has_run(store):
+    if stored_run.has_run(store):
       raise ConfigError(
         f"{store.url} holds a run already, and a simulation starts a new one: "
         "choose another --workdir."
       )
-    workdir_lib.check_vacant(store)
+    exchanges.check_vacant(store)
     workdir_lib.claim(workdir, store, is_simulated=True)
-    workdir_lib.settle_config(workdir, config, started=False)
+    resolving.settle_config(workdir, config, started=False)
     common.print_recipe(config)
     return train.simulate(
       config,

@@ -21,8 +21,7 @@ from absl import flags
 
 from ddiloco.config import ConfigError
 from ddiloco.config.types import Exit
-from ddiloco.live.run import steer
-from ddiloco.live.run import workdir as workdir_lib
+from ddiloco.live.run import steer, stored_run
 from ddiloco.protocol import course
 from ddiloco.protocol.messages import Change
 from ddiloco.protocol.rules import rules_without_run
@@ -78,7 +77,7 @@ def main() -> int:
     values |= schedule
     if FINISH.value:
       turns = rules_without_run(
-        workdir_lib.config_of_run(workdir, exchange)
+        stored_run.config_of_run(workdir, exchange)
       ).turns
       values["stop.rounds"] = max(helm.round // turns, 1)
     if values or exclude or readmit:

@@ -11,7 +11,7 @@ from absl import flags
 from ddiloco import _shipped
 from ddiloco.config import ConfigError
 from ddiloco.config.types import Exit
-from ddiloco.live.run.workdir import cores
+from ddiloco.live.run.resolving import cores
 from ddiloco.report import folders
 
 from . import command, common

@@ -47,6 +47,7 @@ from ddiloco.cluster.gcloud.launcher import (
 from ddiloco.config import Config, ConfigError, steerable, values
 from ddiloco.config import text as text_lib
 from ddiloco.config.types import Exit
+from ddiloco.live.run import stored_run
 from ddiloco.live.run import workdir as workdir_lib
 from ddiloco.planning import chips
 from ddiloco.report import folders
@@ -491,20 +492,20 @@ def _check_same(running: Deployment, asked: Deployment) -> None:
 def _as_resumed(url: str, config: Config) -> tuple[Config, str]:
   """The config that continues the exchange's run, and whether that is over."""
   with contextlib.closing(common.open_exchange_at(url)) as exchange:
-    if not workdir_lib.has_run(exchange):
+    if not stored_run.has_run(exchange):
       common.print_recipe(config)
       return config, ""
-    _, began_with = workdir_lib.read_start(exchange)
+    _, began_with = stored_run.read_start(exchange)
     run = common._read_stored_run(exchange)  # noqa: SLF001
     resumed = common._given_config(run)  # noqa: SLF001
     # This command has pinned the weights and placed the checkpoints.
     config = dataclasses.replace(resumed, init=config.init, live=config.live)
     config_lib.check_resumable(began_with, config)
-    if not (over := workdir_lib.if_over(exchange, config)):
+    if not (over := stored_run.if_over(exchange, config)):
       for sentence in launcher.check_changes(exchange, config):
         say(sentence)
     else:
-      stored = workdir_lib.launched_config(exchange)
+      stored = stored_run.launched_config(exchange)
       # Of the keys that a resume may change, the exchange records only these.
       asked = steerable.with_values(stored, steerable.values_of(config))
       common.refuse_unused_changes(stored, asked)

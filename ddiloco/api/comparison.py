@@ -38,6 +38,7 @@ from ddiloco.config.faults import Fault
 from ddiloco.config.keys import BASELINE_OF
 from ddiloco.config.sources import merge
 from ddiloco.config.types import SECOND_NS
+from ddiloco.live.run import exchanges, resolving
 from ddiloco.live.run import workdir as workdir_lib
 from ddiloco.loop.place import changed, fit_fragments
 from ddiloco.report import svg_charts
@@ -353,8 +354,8 @@ def simulate_quietly(
   print(f"simulating: {name}", file=sys.stderr)
   with tempfile.TemporaryDirectory(prefix="ddiloco-") as scratch:
     workdir, output = pathlib.Path(scratch), io.StringIO()
-    config = workdir_lib.settle_config(workdir, config, started=False)
-    store = workdir_lib.open_exchange(workdir_lib.exchange_url(workdir, ""))
+    config = resolving.settle_config(workdir, config, started=False)
+    store = exchanges.open_exchange(workdir_lib.exchange_url(workdir, ""))
     with (
       contextlib.closing(store),
       contextlib.redirect_stdout(io.StringIO()),

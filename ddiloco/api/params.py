@@ -23,11 +23,10 @@ from ddiloco.engine.arrays import jax_settings
 from ddiloco.engine.loop_buffers import Stored
 from ddiloco.engine.ports import run_calls
 from ddiloco.live.log import logger
-from ddiloco.live.run import consent, reader
-from ddiloco.live.run import workdir as workdir_lib
+from ddiloco.live.run import consent, exchanges, reader, stored_run
 from ddiloco.loop import buffers, frameworks, keeper, ties
 from ddiloco.loop import leaves as leaves_lib
-from ddiloco.loop.leaves import InPlaceLeaf, InPlaceModel
+from ddiloco.loop.interfaces import InPlaceLeaf, InPlaceModel
 from ddiloco.protocol import numbering
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.report import workdir as report_workdir
@@ -105,9 +104,9 @@ def _load(
   workdir, url = tables.locate_run(os.fspath(run), exchange)
   key = None
   if run_key_file is not None:
-    key = workdir_lib.read_key(os.path.expanduser(run_key_file))
-  with contextlib.closing(workdir_lib.open_exchange(url, key)) as store:
-    first, config = workdir_lib.read_start(store)
+    key = exchanges.read_key(os.path.expanduser(run_key_file))
+  with contextlib.closing(exchanges.open_exchange(url, key)) as store:
+    first, config = stored_run.read_start(store)
     if first.genesis is None or not first.genesis.has_arrays:
       raise ConfigError(
         f"the run in {run} was simulated without arrays (--compute=none), so "

@@ -27,6 +27,7 @@ from ddiloco.config import Config, ConfigError, flags, resolver, values
 from ddiloco.config.types import Exit
 from ddiloco.live import activity as activity_lib
 from ddiloco.live.children import PARENT_VARIABLE, STOP_S
+from ddiloco.live.run import exchanges, stored_run
 from ddiloco.live.run import workdir as workdir_lib
 from ddiloco.report import folders, svg_charts
 from ddiloco.report import run as run_lib
@@ -146,9 +147,9 @@ def _delete_simulated_run(workdir: pathlib.Path) -> None:
     return
   with (
     workdir_lib.lock(workdir),
-    contextlib.closing(workdir_lib.open_exchange(f"{workdir}/exchange")) as run,
+    contextlib.closing(exchanges.open_exchange(f"{workdir}/exchange")) as run,
   ):
-    if not workdir_lib.has_run(run):
+    if not stored_run.has_run(run):
       return
     incarnations = run_lib.load(run, workdir).learners.values()
     if not incarnations or any(x.pid for own in incarnations for x in own):
@@ -259,7 +260,7 @@ def read_results(workdir: pathlib.Path, *, kept: bool) -> Simulation:
   """The results of the finished run in a workdir."""
   summary = json.loads((workdir / "summary.json").read_text(encoding="utf-8"))
   url = workdir_lib.exchange_url(workdir, "")
-  with contextlib.closing(workdir_lib.open_exchange(url)) as exchange:
+  with contextlib.closing(exchanges.open_exchange(url)) as exchange:
     run = run_lib.load(exchange, workdir)
   heldout = LossCurve(
     np.array([point["tokens"] for point in run.evaluations], np.int64),

@@ -10,6 +10,7 @@ import tempfile
 
 from ddiloco.config import ConfigError, values
 from ddiloco.live.log import logger
+from ddiloco.live.run import exchanges, stored_run
 from ddiloco.live.run import workdir as workdir_lib
 from ddiloco.report import scope, stored_logs
 from ddiloco.report.tables import Tables, make_tables
@@ -76,12 +77,12 @@ def load_tables(
   workdir, url = locate_run(os.fspath(run), exchange)
   key = None
   if run_key_file is not None:
-    key = workdir_lib.read_key(os.path.expanduser(run_key_file))
+    key = exchanges.read_key(os.path.expanduser(run_key_file))
   with (
-    contextlib.closing(workdir_lib.open_exchange(url, key)) as store,
+    contextlib.closing(exchanges.open_exchange(url, key)) as store,
     tempfile.TemporaryDirectory() as empty,
   ):
-    workdir_lib.read_start(store)  # Its error names the exchange.
+    stored_run.read_start(store)  # Its error names the exchange.
     found = scope.load(store, workdir or pathlib.Path(empty), window)
   tables = make_tables(found.run)
   for warning in tables.warnings:

@@ -16,7 +16,7 @@ from ddiloco.config.types import SECOND_NS
 from ddiloco.engine.version import code_version, library_version
 from ddiloco.live import accelerators
 from ddiloco.live import devices as devices_lib
-from ddiloco.live.run import workdir
+from ddiloco.live.run import resolving
 from ddiloco.report.formats import duration, size
 from ddiloco.report.tapes import TapeReader, find_lives
 from ddiloco.store import checking, settings
@@ -65,7 +65,7 @@ def _machine(folder: pathlib.Path) -> Iterator[Finding]:
   """The findings that need no exchange."""
   # The devices are not opened, because a running learner may hold them.
   devices = accelerators.find()
-  text = f"{devices.unusable}{workdir.cores()} cores, no accelerator"
+  text = f"{devices.unusable}{resolving.cores()} cores, no accelerator"
   if devices.numbers:
     text = f"{len(devices.numbers)} {devices.kind}(s)"
     text += "; ddiloco selftest checks that they work"

@@ -22,8 +22,7 @@ from ddiloco.config.types import Exit
 from ddiloco.engine.records import read_record
 from ddiloco.live.children import Child, Journal, start_here
 from ddiloco.live.eval_queue import Queue
-from ddiloco.live.run import progress
-from ddiloco.live.run import workdir as workdir_lib
+from ddiloco.live.run import progress, stored_run
 from ddiloco.live.run.monitor import Monitor
 from ddiloco.protocol import keys, messages
 from ddiloco.report import folders, numbering
@@ -144,7 +143,7 @@ class BeforeResume:
     self._exchange, self._config = exchange, config
     self._path = workdir / RESOLVED
     self._stored = self._path.read_bytes() if self._path.exists() else None
-    self._commit = workdir_lib.read_newest(exchange, config)
+    self._commit = stored_run.read_newest(exchange, config)
     self._requests = set(exchange.list(_REQUESTS))
 
   def restore(self) -> None:
@@ -160,7 +159,7 @@ class BeforeResume:
   def _withdraw(self) -> bool:
     exchange = self._exchange
     lease = read_record(messages.Lease, exchange.get(keys.lease(0)))
-    newest = workdir_lib.read_newest(exchange, self._config)
+    newest = stored_run.read_newest(exchange, self._config)
     if (lease and lease.pid) or newest != self._commit:
       return False
     added = sorted(set(exchange.list(_REQUESTS)) - self._requests)

@@ -26,7 +26,7 @@ from ddiloco.config.types import WIRE_FORMAT
 from ddiloco.engine.records import read_record
 from ddiloco.live.children import Journal
 from ddiloco.live.log import logger
-from ddiloco.live.run import workdir as workdir_lib
+from ddiloco.live.run import stored_run
 from ddiloco.live.run.monitor import View
 from ddiloco.protocol import keys, tape
 from ddiloco.protocol.messages import Lease, Member
@@ -164,7 +164,7 @@ class SettingsCheck:
 
 
 def _check_fixed_keys(exchange: SealedExchange, config: Config) -> None:
-  changes = _list_changes(workdir_lib.read_start(exchange)[1], config)
+  changes = _list_changes(stored_run.read_start(exchange)[1], config)
   fixed = {
     key: text
     for key, text in changes.items()

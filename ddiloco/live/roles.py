@@ -35,7 +35,7 @@ from ddiloco.live.hosts.messages import Command, RunStep
 from ddiloco.live.log import logger
 from ddiloco.live.memory import FirstRounds
 from ddiloco.live.patrol import patrol
-from ddiloco.live.run.workdir import check_exchange
+from ddiloco.live.run.exchanges import check_exchange
 from ddiloco.live.setup import Setup
 from ddiloco.protocol import blockages, keys
 from ddiloco.protocol import learner as learner_machine

@@ -27,12 +27,8 @@ from ddiloco.live.cpu import ProcessCpu
 from ddiloco.live.driver import Driver, Observe, run_job
 from ddiloco.live.log import logger
 from ddiloco.live.run import reader
-from ddiloco.live.run.workdir import (
-  checkpoints_of,
-  exchange_url,
-  open_exchange,
-  store_options,
-)
+from ddiloco.live.run.exchanges import open_exchange, store_options
+from ddiloco.live.run.workdir import checkpoints_of, exchange_url
 from ddiloco.protocol import syncer as syncer_machine
 from ddiloco.protocol.messages import Commit, Genesis
 from ddiloco.report.peers import has_ended, make_nonce

@@ -29,7 +29,8 @@ import numpy as np
 
 from ddiloco.live.log import logger
 from ddiloco.live.run.constraints import Finding, Findings
-from ddiloco.loop.leaves import InPlaceLeaf, Leaves, dtype_of
+from ddiloco.loop.interfaces import InPlaceLeaf
+from ddiloco.loop.leaves import Leaves, dtype_of
 from ddiloco.loop.mending import Range
 from ddiloco.loop.observers import LoopStep, Observer
 from ddiloco.loop.pending import DELAY_STEPS

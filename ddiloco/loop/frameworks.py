@@ -17,7 +17,7 @@ import xxhash
 from ddiloco.config import ConfigError
 from ddiloco.loop import buffers
 from ddiloco.loop import leaves as leaves_lib
-from ddiloco.loop.leaves import InPlaceModel
+from ddiloco.loop.interfaces import InPlaceModel
 
 
 def find_model(params: object, collective: bool | None) -> InPlaceModel | None:

@@ -23,7 +23,8 @@ from ddiloco.engine.arrays import size_bytes
 from ddiloco.engine.learner.moments import SizeMeter
 from ddiloco.engine.learner.squares import Squares, find_squares, list_unread
 from ddiloco.live.log import logger
-from ddiloco.loop.leaves import InPlaceLeaf, Leaf, Moment, Shape
+from ddiloco.loop.interfaces import InPlaceLeaf, Moment
+from ddiloco.loop.leaves import Leaf, Shape
 from ddiloco.loop.pending import Pending
 
 _REMEDY = (

@@ -20,8 +20,9 @@ import numpy as np
 from ddiloco.config import Config, codecs
 from ddiloco.live import cpu, memory
 from ddiloco.live.log import logger
-from ddiloco.loop.leaves import Leaves, Tree, dtype_of
+from ddiloco.loop.leaves import Leaves, dtype_of
 from ddiloco.loop.observers import LoopStep, Observer
+from ddiloco.loop.trees import Tree
 
 _F32_BYTES = 4
 # Bytes a parameter, for the fragments that a process is working on.

@@ -15,7 +15,8 @@ from ddiloco.algo import partition
 from ddiloco.algo.packing import Packing
 from ddiloco.engine.arrays.placing import put
 from ddiloco.engine.learner.background import Addition, LatePieces
-from ddiloco.loop.leaves import Leaf, Transfers
+from ddiloco.loop.interfaces import Transfers
+from ddiloco.loop.leaves import Leaf
 from ddiloco.loop.pieces import Arrays, LeafPieces
 
 _F32 = np.dtype(np.float32)

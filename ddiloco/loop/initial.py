@@ -21,7 +21,8 @@ from ddiloco.config import ConfigError
 from ddiloco.engine.arrays import blocks, streams
 from ddiloco.engine.arrays.placing import fragment_of
 from ddiloco.engine.arrays.programs import hash_on_host
-from ddiloco.loop.leaves import Leaves, Tree, to_home
+from ddiloco.loop.leaves import Leaves, to_home
+from ddiloco.loop.trees import Tree
 from ddiloco.report import folders
 
 VALUES, SHAPES = "initial.npz", "initial.json"

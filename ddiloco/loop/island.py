@@ -23,18 +23,18 @@ from ddiloco.engine.arrays import jax_settings
 from ddiloco.engine.learner.token_count import make_count
 from ddiloco.live import compiled
 from ddiloco.live.log import logger
-from ddiloco.live.run import workdir as workdir_lib
+from ddiloco.live.run import resolving
 from ddiloco.live.setup import Setup
 from ddiloco.loop import average as average_lib
-from ddiloco.loop import frameworks, gradient_sizes, late_changes, ranks
+from ddiloco.loop import frameworks, gradient_sizes, late_changes, ranks, trees
 from ddiloco.loop import hosts as hosts_lib
 from ddiloco.loop import leaves as leaves_lib
 from ddiloco.loop import place as place_lib
 from ddiloco.loop.buffers import Buffers
 from ddiloco.loop.first_steps import is_deleted
 from ddiloco.loop.hosts import Hosts
+from ddiloco.loop.interfaces import InPlaceModel
 from ddiloco.loop.late_changes import Change
-from ddiloco.loop.leaves import InPlaceModel
 from ddiloco.loop.observers import LoopStep, Observer
 from ddiloco.loop.pending import Pending
 from ddiloco.loop.roles import FollowerRole, LeaderRole, Role
@@ -101,14 +101,14 @@ def join(
     if model.group is not None and not model.group.leads:
       return Island(None, params, learner, None, model=model).start()
   else:
-    leaves = list(leaves_lib.numeric_leaves(params).values())
+    leaves = list(trees.numeric_leaves(params).values())
     if hosts_lib.is_collective(leaves, str(place), learner, collective):
       with jax_settings.isolate():
         hosts = Hosts()
       if not hosts.leads:
         return Island(None, params, learner, None, hosts=hosts, **buffers)
   place_lib.warn_of_unused(settings)
-  describe = functools.partial(leaves_lib.describe_tensors, params)
+  describe = functools.partial(trees.describe_tensors, params)
   where = str(place), workdir, run_key_file
   try:
     run, exchange = place_lib.find(*where, settings, describe)
@@ -246,7 +246,7 @@ class Island:
     # A notebook's cell was run again, for example.
     for other in [x for x in _unclosed if self._replaces(x)]:
       other.close()
-    threads = os.environ.get("PJRT_NPROC") or str(workdir_lib.cores())
+    threads = os.environ.get("PJRT_NPROC") or str(resolving.cores())
     # The hosts of a GPU island must compile together, whatever each has kept.
     keeping = compiled._keep_meanwhile(threads)
     with self._working(), contextlib.nullcontext() if role.hosts else keeping:
@@ -467,7 +467,7 @@ class Island:
     return state
 
   def _average(self, state: Any) -> Any:
-    leaves = leaves_lib.numeric_leaves(state, "state")
+    leaves = trees.numeric_leaves(state, "state")
     floats = {n: x for n, x in leaves.items() if leaves_lib.is_float(x)}
     with self._working():
       values = average_lib.values_of(floats)

@@ -23,11 +23,8 @@ from collections.abc import Callable
 
 import numpy as np
 
-from ddiloco.loop.leaves import (
-  InPlaceModel,
-  Leaves,
-  Shape,
-)
+from ddiloco.loop.interfaces import InPlaceModel
+from ddiloco.loop.leaves import Leaves, Shape
 from ddiloco.loop.observers import LoopStep, Observer
 
 REASON = "its weights were changed after its last step"

@@ -25,7 +25,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from ddiloco.live.log import logger
-from ddiloco.loop.leaves import InPlaceLeaf, Leaf, dtype_of
+from ddiloco.loop.interfaces import InPlaceLeaf
+from ddiloco.loop.leaves import Leaf, dtype_of
 from ddiloco.loop.observers import LoopStep, Observer
 from ddiloco.loop.pending import DELAY_STEPS, Pending
 from ddiloco.loop.sampling import Sample, count_writes, sample

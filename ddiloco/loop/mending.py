@@ -17,15 +17,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Sharding
 
-from ddiloco.loop.leaves import (
-  Form,
-  Index,
-  InPlaceLeaf,
-  Leaf,
-  from_home,
-  moved,
-  to_home,
-)
+from ddiloco.loop.interfaces import Index, InPlaceLeaf
+from ddiloco.loop.leaves import Form, Leaf, from_home, moved, to_home
 
 Range = tuple[float | None, float | None]  # None: there is no such bound
 Mend = Callable[[Leaf], Leaf]

@@ -29,7 +29,7 @@ from ddiloco.config.sources import Source, merge
 from ddiloco.engine import model_size, sizes, startup, steering
 from ddiloco.engine.ports import run_calls
 from ddiloco.live.log import logger
-from ddiloco.live.run import consent
+from ddiloco.live.run import consent, exchanges, resolving, stored_run
 from ddiloco.live.run import workdir as workdir_lib
 from ddiloco.protocol import keys, wire
 from ddiloco.protocol.schedule import make_schedule
@@ -207,10 +207,10 @@ class RunLocation:
   def open(self, *, is_patient: bool = False) -> SealedExchange:
     """Opens the exchange. A patient one retries for `live.start_deadline_s`."""
     live = self.config.live
-    options = workdir_lib.store_options(live)
+    options = exchanges.store_options(live)
     if is_patient:
       options["deadline_s"] = max(live.store_deadline_s, live.start_deadline_s)
-    return workdir_lib.open_exchange(self.url, self.key, **options)
+    return exchanges.open_exchange(self.url, self.key, **options)
 
   @property
   def syncer_flags(self) -> list[str]:
@@ -234,7 +234,7 @@ def find(
   if not is_url:
     folders.refuse_remote(place, "place")
   folders.refuse_remote(workdir or "", "workdir")
-  key = None if run_key_file is None else workdir_lib.read_key(run_key_file)
+  key = None if run_key_file is None else exchanges.read_key(run_key_file)
   folder = pathlib.Path(workdir or place).absolute()
   home = None if is_url else pathlib.Path(place).absolute()
   url = (
@@ -242,15 +242,15 @@ def find(
   )
   exchange = RunLocation(config, folder, url, key).open()
   settings_lib.report_server(url, announce)
-  started = workdir_lib.has_run(exchange)
+  started = stored_run.has_run(exchange)
   if home is None or home.resolve() != folder.resolve():
     if home is not None and (home / RESOLVED).exists():
       workdir_lib.check_run(home, exchange)
     folder = workdir_of(place if is_url else url, workdir, exchange)
   workdir_lib.claim(folder, exchange)
-  workdir_lib.check_exchange(exchange, config.live)
+  exchanges.check_exchange(exchange, config.live)
   if started:
-    config = workdir_lib.config_of_run(folder, exchange)
+    config = stored_run.config_of_run(folder, exchange)
     own = folder if is_url or workdir else None  # Others write to the place.
     config = continue_config(config, folder, exchange, settings, trusted=own)
     return RunLocation(config, folder, url, key, settings), exchange
@@ -264,7 +264,7 @@ def find(
   if derived := notices.describe(config):
     announce(derived)
   with WRITING:
-    config = workdir_lib.settle_config(folder, config, started=False)
+    config = resolving.settle_config(folder, config, started=False)
   return RunLocation(config, folder, url, key, settings, is_new=True), exchange
 
 
@@ -284,13 +284,13 @@ def continue_config(
   """
   given = new_config(settings)
   # Another script may have changed what this workdir remembers.
-  launched = steerable.values_of(workdir_lib.launched_config(exchange))
+  launched = steerable.values_of(stored_run.launched_config(exchange))
   base = steerable.with_values(stored, launched)
   config = resolver.resolve(base.to_dict(), settings, resolver.StoredRun(base))
   consent.require(config, trusted, given, how=_CONSENT)
   config_lib.check_resumable(stored, config)
   with WRITING:
-    return workdir_lib.settle_config(folder, config, started=not was_new)
+    return resolving.settle_config(folder, config, started=not was_new)
 
 
 def request_changes(
@@ -300,7 +300,7 @@ def request_changes(
   passed = flatten(settings).keys() & set(steerable.KEYS)
   if not passed or config.program != config_lib.OWN_LOOP:
     return
-  launched = workdir_lib.launched_config(exchange)
+  launched = stored_run.launched_config(exchange)
   config = steerable.with_values(launched, steerable.values_of(config, passed))
   newest = run_calls(startup.find_newest(make_schedule(config.sync)), exchange)
   where = config, newest.genesis, newest.commit, uuid.uuid4().hex
@@ -356,7 +356,7 @@ def _may_be_of(folder: pathlib.Path, exchange: SealedExchange) -> bool:
     folders.refuse_foreign(folder)
     workdir_lib.check_run(folder, exchange)
     if (folder / RESOLVED).exists():
-      stored = workdir_lib.read_start(exchange)[1]
+      stored = stored_run.read_start(exchange)[1]
       config_lib.check_resumable(stored, read_config(folder))
   except ConfigError:
     return False

@@ -15,7 +15,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import jax
 
-from ddiloco.loop.leaves import InPlaceLeaf, Leaves
+from ddiloco.loop.interfaces import InPlaceLeaf
+from ddiloco.loop.leaves import Leaves
 
 _NICENESS = 10
 _VALUES_MIN = 1 << 24

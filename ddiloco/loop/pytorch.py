@@ -23,7 +23,7 @@ from ddiloco.algo.fragments import named_leaves
 from ddiloco.config import ConfigError
 from ddiloco.loop import torch_devices, torch_tensors
 from ddiloco.loop.buffers import Buffers
-from ddiloco.loop.leaves import InPlaceLeaf
+from ddiloco.loop.interfaces import InPlaceLeaf
 from ddiloco.loop.pending import Pending
 from ddiloco.loop.torch_leaf import (
   PLAIN_TYPES,

@@ -18,7 +18,7 @@ from ddiloco.engine import loop_buffers
 from ddiloco.loop import buffers
 from ddiloco.loop.background import run_beside
 from ddiloco.loop.ending import IslandDiverged
-from ddiloco.loop.leaves import ProcessGroup
+from ddiloco.loop.interfaces import ProcessGroup
 from ddiloco.loop.observers import LoopStep
 from ddiloco.loop.roles import LeaderRole, Role
 

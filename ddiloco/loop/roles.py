@@ -38,8 +38,7 @@ from ddiloco.live.hosts.spreading import (
   send_shares,
 )
 from ddiloco.live.log import logger
-from ddiloco.live.run import constraints, final_model, reader
-from ddiloco.live.run import workdir as workdir_lib
+from ddiloco.live.run import constraints, final_model, reader, stored_run
 from ddiloco.live.run.final_model import Objects
 from ddiloco.live.setup import Setup
 from ddiloco.loop import average as average_lib
@@ -53,20 +52,23 @@ from ddiloco.loop import (
   priority,
   running,
   ties,
+  trees,
 )
 from ddiloco.loop import leaves as leaves_lib
 from ddiloco.loop.advice import BatchCheck, LossCheck
 from ddiloco.loop.bounds import BoundCheck
 from ddiloco.loop.first_steps import JumpCheck, is_deleted
 from ddiloco.loop.hosts import Hosts, LoopFollower, expect
+from ddiloco.loop.interfaces import InPlaceLeaf, ProcessGroup
 from ddiloco.loop.keeper import BufferKeeper, Digests
-from ddiloco.loop.leaves import InPlaceLeaf, Leaves, ProcessGroup, Tree
+from ddiloco.loop.leaves import Leaves
 from ddiloco.loop.masters import MasterCheck
 from ddiloco.loop.observers import LoopStep, Observer
 from ddiloco.loop.program import OwnCompute, Tensors
 from ddiloco.loop.running import LoopRunner
 from ddiloco.loop.ties import Group, Ties
 from ddiloco.loop.timing import ShareLog
+from ddiloco.loop.trees import Tree
 from ddiloco.protocol import final as final_lib
 from ddiloco.protocol import numbering, wire
 from ddiloco.protocol.final import Final, Offer
@@ -90,7 +92,7 @@ class Role(abc.ABC):
     self, params: Any, learner: int | None, hosts: Hosts | None
   ) -> None:
     self._params, self.hosts = params, hosts
-    self.leaves = leaves_lib.numeric_leaves(params)
+    self.leaves = trees.numeric_leaves(params)
     self.learner, self.round, self.tokens, self.over = learner, 0, 0, ""
     self.interval_steps = 0  # as configured at that round; 0: it has not joined
     self.own_interval = 0  # the steps between two merges of a fragment
@@ -381,7 +383,7 @@ class LeaderRole(Role):
     brought = self._take_fingerprint() if may_resume and is_in_place else []
     self._runner.begin(self.learner, claimed, is_new)
     self._recorded = self._read_ties(repairs=True)
-    first, _ = workdir_lib.read_start(setup.exchange)
+    first, _ = stored_run.read_start(setup.exchange)
     self.run = f"run {first.run_id[:8]} in {setup.exchange.url}"
     where = setup, self._runner.state
     model = last_weights.read_for_start(*where) if may_resume else None
@@ -465,7 +467,7 @@ class LeaderRole(Role):
     self._runner.await_run()
     if not found.is_new:
       return
-    proposed, stored = setup.config, workdir_lib.launched_config(setup.exchange)
+    proposed, stored = setup.config, stored_run.launched_config(setup.exchange)
     setup.config = place.continue_config(
       stored, setup.workdir, setup.exchange, found.settings, was_new=True
     )
@@ -478,12 +480,12 @@ class LeaderRole(Role):
     exchange, config = self._setup.exchange, self.config
     genesis: Genesis | None = None
     stored = None
-    if workdir_lib.has_run(exchange):
-      genesis = workdir_lib.read_start(exchange)[0].genesis
+    if stored_run.has_run(exchange):
+      genesis = stored_run.read_start(exchange)[0].genesis
     if genesis is not None:
       specs = Layout.from_json(json.loads(genesis.layout)).tensors
       stored = {spec.path: spec.shape for spec in specs}
-    replicated = leaves_lib.is_replicated(self.leaves, stored)
+    replicated = trees.is_replicated(self.leaves, stored)
     self._make_tree(replicated)
     self._ties = Ties(ties.find_ties(self.leaves, self.tree.merged))
     facts = replicated, self._ties.groups, self._description()
@@ -517,7 +519,7 @@ class LeaderRole(Role):
       self._cache,
       fetch,
       checksums={path: x.checksum for path, x in summaries.items()},
-      may_replace=lambda: not workdir_lib.has_run(self._setup.exchange),
+      may_replace=lambda: not stored_run.has_run(self._setup.exchange),
       check=self._refuse_non_finite,
     )
 
@@ -527,7 +529,7 @@ class LeaderRole(Role):
     A loop that joins an existing run may bring any values, which are replaced.
     """
     paths = [name for name in names if name in self.tree.merged]
-    if not paths or workdir_lib.has_run(self._setup.exchange):
+    if not paths or stored_run.has_run(self._setup.exchange):
       return
     if self.tree.is_in_place(self.leaves):
       remedy = "make them buffers, and do not pass those to join"

@@ -26,8 +26,7 @@ from ddiloco.live import memory
 from ddiloco.live.children import OwnSyncer
 from ddiloco.live.driver import Driver
 from ddiloco.live.log import logger
-from ddiloco.live.run import final_model, free_number
-from ddiloco.live.run import workdir as workdir_lib
+from ddiloco.live.run import final_model, free_number, stored_run
 from ddiloco.live.run.monitor import Monitor, View
 from ddiloco.live.setup import Setup
 from ddiloco.loop import ending, last_weights
@@ -128,7 +127,7 @@ class LoopRunner:
     self.narrator.phase = "waiting for a syncer to create the run"
     if self._syncer is None:
       self._setup.wait_for_creation()
-    while not workdir_lib.has_run(self._setup.exchange):
+    while not stored_run.has_run(self._setup.exchange):
       self._check_all()
       time.sleep(_LOOK_S)
 
@@ -156,7 +155,7 @@ class LoopRunner:
   def _plan_wait(self, is_new: bool) -> Job[None] | None:
     """Returns the wait for a syncer, if this loop can expect one."""
     setup = self._setup
-    if workdir_lib.if_over(setup.exchange, setup.config):
+    if stored_run.if_over(setup.exchange, setup.config):
       return None
     if is_new or self._syncer is None:  # It waits only for the run's creator.
       is_of_loops = setup.config.program == OWN_LOOP
@@ -177,7 +176,7 @@ class LoopRunner:
     self.narrator.phase = "loading the run's parameters and compiling"
     setup, live = self._setup, self._setup.config.live
     name = f"learner-{learner}"
-    run_id = workdir_lib.read_start(setup.exchange)[0].run_id
+    run_id = stored_run.read_start(setup.exchange)[0].run_id
     self._telemetry = LearnerTelemetry(
       live, setup.workdir, name, run_id=run_id, options=setup.config.options
     )
@@ -292,7 +291,7 @@ class LoopRunner:
     if self._syncer is None or not self._syncer.error:
       return
     is_new = self._life is None or self._life.actor is None
-    no_run = is_new and not workdir_lib.has_run(self._setup.exchange)
+    no_run = is_new and not stored_run.has_run(self._setup.exchange)
     if no_run or self._leases.are_silent():
       raise RuntimeError(
         f"the run in {self._setup.exchange.url} has no syncer. This process "

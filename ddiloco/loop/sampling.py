@@ -6,13 +6,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ddiloco.loop.leaves import (
-  Index,
-  InPlaceLeaf,
-  Leaf,
-  Shape,
-  on_device,
-)
+from ddiloco.loop.interfaces import Index, InPlaceLeaf
+from ddiloco.loop.leaves import Leaf, Shape, on_device
 from ddiloco.loop.pending import Fetched
 
 Sample = jax.Array | Fetched

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 
 from ddiloco.loop import torch_devices, torch_moments
-from ddiloco.loop.leaves import Index, InPlaceLeaf, Moment
+from ddiloco.loop.interfaces import Index, InPlaceLeaf, Moment
 from ddiloco.loop.pending import Fetched, Pending
 from ddiloco.loop.torch_tensors import OptimizerCopies
 from ddiloco.loop.torch_transfers import DTYPES, TorchTransfers, view

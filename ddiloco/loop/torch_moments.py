@@ -28,7 +28,8 @@ from ddiloco.algo.importance import DTYPE, Sizes, make_spec
 from ddiloco.engine.arrays import size_bytes
 from ddiloco.engine.learner.squares import Kind
 from ddiloco.loop import torch_devices
-from ddiloco.loop.leaves import Index, Moment, Shape
+from ddiloco.loop.interfaces import Index, Moment
+from ddiloco.loop.leaves import Shape
 from ddiloco.loop.pending import Pending
 
 _LONGEST = 32  # weights

@@ -21,7 +21,7 @@ import torch
 import torch.distributed as dist
 
 from ddiloco.live.log import logger
-from ddiloco.loop.leaves import Index
+from ddiloco.loop.interfaces import Index
 from ddiloco.loop.torch_leaf import Bounds, TorchLeaf, Written
 
 _CONNECT_TIMEOUT = datetime.timedelta(seconds=60)

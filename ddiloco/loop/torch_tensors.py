@@ -33,7 +33,7 @@ from torch.optim.optimizer import (
 
 from ddiloco.loop import buffers, torch_devices, torch_moments
 from ddiloco.loop.buffers import Kind, Summary
-from ddiloco.loop.leaves import Moment
+from ddiloco.loop.interfaces import Moment
 from ddiloco.loop.pending import DELAY_STEPS, Fetched, Pending
 from ddiloco.loop.torch_moments import is_plain
 

@@ -22,7 +22,8 @@ import torch
 
 from ddiloco.algo.packing import Segment
 from ddiloco.loop import torch_devices
-from ddiloco.loop.leaves import Allocate, Leaf, Transfers
+from ddiloco.loop.interfaces import Allocate, Transfers
+from ddiloco.loop.leaves import Leaf
 
 DTYPES = {
   torch.bfloat16: np.dtype(ml_dtypes.bfloat16),

@@ -16,7 +16,7 @@ from typing import Any
 from ddiloco.store.interface import Exchange, ExchangeError
 
 _RACES = 4
-_LATE = (
+LATE = (
   "a listing lacked what had just been written",
   "a deleted object was still there",
 )
@@ -69,10 +69,10 @@ def _promises(
   key = f"{prefix}list"
   one.put(key, b"")
   listed = other.list(prefix)
-  yield key in listed, _LATE[0]
+  yield key in listed, LATE[0]
   other.delete(key)
   left = one.get(key) or key in one.list(prefix)
-  yield not left, _LATE[1]
+  yield not left, LATE[1]
 
 
 def _race(one: Exchange, other: Exchange, key: str) -> list[bytes]:

@@ -12,14 +12,14 @@ def measure(workdir: pathlib.Path) -> dict[str, float]:
   # They import JAX, which a study's main process must not.
   from ddiloco.engine import startup
   from ddiloco.engine.ports import run_calls
-  from ddiloco.live.run import workdir as workdir_lib
+  from ddiloco.live.run import stored_run
   from ddiloco.store.exchange import TensorStoreExchange
   from ddiloco.store.sealing import SealedExchange
 
   url = str(workdir / "exchange")
   store = SealedExchange(TensorStoreExchange(url), None, url)
   with contextlib.closing(store):
-    _, config = workdir_lib.read_start(store)
+    _, config = stored_run.read_start(store)
     newest = run_calls(startup.find_newest(make_schedule(config.sync)), store)
   health, t = conduct.read(newest.commit), newest.commit.round
   refused = sum(x.refused for x in health.learners)

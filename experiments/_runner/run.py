@@ -26,14 +26,12 @@ import dataclasses
 import fcntl
 import importlib
 import json
-import math
 import pathlib
 import re
 import shlex
 import subprocess
 import sys
-import time
-from collections.abc import Generator, Iterator
+from collections.abc import Iterator
 from typing import Any, NoReturn
 
 from absl import app, flags
@@ -43,30 +41,27 @@ from ddiloco.config import ConfigError
 from ddiloco.config.spelling import whole_number
 from ddiloco.config.types import Exit
 from ddiloco.engine.version import code_version
-from ddiloco.live.run.workdir import cores
 
 from .. import study
 from ..studies._ablations import arms, own_config, tuning
 from ..studies._paper import QUICK_TOKENS
 from . import (
   catalogue,
-  claims,
   columns,
-  corpora,
   differences,
   figures,
   inputs,
   kept_runs,
+  listing,
+  making,
   pages,
+  results_file,
+  run_flags,
   run_keys,
   study_file,
-  verdicts,
 )
-from . import disk as disk_lib
 from . import failures as failures_lib
-from . import overview as overview_lib
-from . import settings as settings_lib
-from .jobs import outputs, running
+from .jobs import orders, outputs, running
 from .output import places
 from .paper import index, items
 
@@ -117,54 +112,15 @@ EXTEND = flags.DEFINE_bool(
 PUBLISH = flags.DEFINE_bool(
   "publish", False, "Also write the results into the checkout."
 )
-_PAPER = "paper"  # the name of all studies of the paper together
-Kept = dict[str, Any]  # of a run
-_Progress = Generator[list[Kept], None, None]  # all runs so far, after each
 # --config and its overrides. They are no flags of this module, because a job's
 # process imports it together with `ddiloco simulate`, which defines them.
 _config_flags: list[str] = []
 
 
-def overview() -> str:
-  """A line for each study with a published page, and for each of its claims."""
-  lines, others = [], []
-  for name in catalogue.names():
-    if catalogue.published(name):
-      lines.append(_describe(name))
-    else:
-      others.append(name)
-  lines.append(_describe(_PAPER))
-  lines.append(f"{overview_lib.CANNOT}:")
-  lines += [f"  {x} [{item}]" for item, x in overview_lib.UNTESTED.items()]
-  lines.append(
-    f"Without a published page (see --list NAME): {', '.join(others)}"
-  )
-  return "\n".join(lines)
-
-
-def _describe(name: str) -> str:
-  """A line for a shipped study, and one for each of its claims."""
-  if name == _PAPER:
-    return f"{_PAPER}: runs {', '.join(items.STUDIES)}"
-  of, docstring = catalogue.load(name)
-  results = catalogue.published(name)
-  minutes = catalogue.cost(results)
-  cost = f"{minutes} minutes of a core" if minutes else ""
-  about = ", ".join(filter(None, (of.paper, cost)))
-  lines = [f"{name}: {docstring.strip().splitlines()[0]} [{about}]"]
-  for claim in of.claims:
-    measured, state, _ = verdicts.assess(results, claim)
-    if verdicts.is_late(results, claim):
-      measured = f"{measured}; {verdicts.LATE}"
-    told = f"{claim.text}: {verdicts.bound(claim)}"
-    lines.append(f"  {state:25}  {told}{measured and f' ({measured})'}")
-  return "\n".join(lines)
-
-
 def run(name: str) -> None:
   """Runs what is missing of a study; concludes from what there is so far."""
   with places.open_output(OUTPUT.value) as output:
-    if name == _PAPER:
+    if name == listing.PAPER:
       _run_paper(output)
       return
     ended = _run_study(name, output)
@@ -181,7 +137,7 @@ def _run_paper(output: places.Output) -> None:
   ended = []
   for name in items.STUDIES:
     places.refuse_foreign(output, name, OUTPUT.value)
-  with _locked(output, _PAPER):
+  with _locked(output, listing.PAPER):
     # The index also shows the studies that an earlier command has reached.
     for name in items.STUDIES:
       output.fetch(folder / f"{name}.json")
@@ -289,7 +245,7 @@ def _keep_published(
     )
   if obstacle or not results:
     return kept_runs.Kept()
-  made = study._made(places.find_folder(OUTPUT.value))
+  made = outputs.find_finished(places.find_folder(OUTPUT.value))
   renewed = made.keys() | _reusable().keys()
   if ONLY.value:
     renewed = {(run.told, run.seed) for run in wanted}
@@ -380,7 +336,7 @@ def _select(
   for axis, named in labels.items():
     for label in named:
       study_file.check_selects("--only", {axis: label}, wanted)
-  made = study._made(folder).keys() | _reusable().keys()
+  made = outputs.find_finished(folder).keys() | _reusable().keys()
   selected = [x for x in wanted if _is_named(x) or (x.told, x.seed) in made]
   return of._replace(tuned="") if of.tuned in labels else of, selected
 
@@ -402,7 +358,7 @@ def _announce(of: study.Study, wanted: list[study.Run]) -> None:
   """Says how the runs differ in ways that the study does not vary."""
   first = [run for run in wanted if run.seed == wanted[0].seed]
   timed = any(run.seconds for run in first)
-  points = [(run.labels, study._resolved(run.arguments)) for run in first]
+  points = [(run.labels, run_flags.resolve(run.arguments)) for run in first]
   recorded = differences.record(of, points, timed=timed)
   lines = differences.announce(of, recorded)
   if timed:
@@ -447,12 +403,15 @@ def _run_in(
     head["quick"] = True
   if wanted:
     _announce(of, wanted)
-  head["claims"] = _fixed_claims(name, of, wanted, folder, earlier)
+  reusable = earlier.index(wanted) | _reusable()
+  head["claims"] = results_file.list_fixed_claims(
+    name, of, wanted, folder, earlier, reusable
+  )
   failures = failures_lib.Failures(wanted, folder)
-  first_stages = {_name_first_stage(run) for run in wanted if run.then}
+  first_stages = {making.name_first_stage(run) for run in wanted if run.then}
   output.save(first_stages)
   if of.live:
-    progress = _time(of, folder)
+    progress = making.time_live(of, folder, SEEDS.value or of.seeds)
   else:
     progress = _simulate(name, of, wanted, output, earlier, failures)
   with contextlib.ExitStack() as stack:
@@ -462,8 +421,10 @@ def _run_in(
     for made in progress:
       runs = earlier.add_to(of, made)
       if wanted and runs:
-        head["settings"] = _settings_of(of, wanted, runs, earlier)
-      text = _as_text(head | failures.record(), runs)
+        head["settings"] = results_file.record_settings(
+          of, wanted, runs, earlier
+        )
+      text = results_file.format_json(head | failures.record(), runs)
       (folder / f"{short}.json").write_text(text, "utf-8")
       pages.write(name, json.loads(text), folder)
       if PUBLISH.value:
@@ -471,11 +432,6 @@ def _run_in(
       output.save(first_stages, may_wait=True)
   output.save()
   return failures
-
-
-def _name_first_stage(run: study.Run) -> tuple[str, int]:
-  """The cache key and seed of the run from which a run with `then` starts."""
-  return run._replace(then=()).told, run.seed
 
 
 def _command(name: str) -> str:
@@ -489,13 +445,6 @@ def _command(name: str) -> str:
   command += [f"--only={label}" for label in ONLY.value]
   command += [f"--tokens={','.join(TOKENS.value)}"] if TOKENS.value else []
   return shlex.join(command)
-
-
-def _as_text(head: dict[str, Any], runs: list[Kept]) -> str:
-  """The results as JSON, with a line for each run."""
-  first = ",\n".join(f'"{key}": {json.dumps(x)}' for key, x in head.items())
-  lines = ",\n".join(map(json.dumps, runs))
-  return f'{{{first}, "runs": [\n{lines}\n]}}\n'
 
 
 def _read_budgets() -> list[int]:
@@ -524,7 +473,7 @@ def _plan(of: study.Study) -> list[study.Run]:
   for run in wanted:
     try:
       for arguments in filter(None, (run.arguments, run.then)):
-        inputs.digests(study._resolved(arguments))
+        inputs.digests(run_flags.resolve(arguments))
     except run_keys.BAD_KEYS as error:
       raise ValueError(f"run {run.name}: {_explained(error)}") from error
   return wanted
@@ -548,7 +497,7 @@ def _explained(error: Exception) -> str:
   return str(error)
 
 
-def _reusable() -> dict[tuple[str, int], Kept]:
+def _reusable() -> dict[tuple[str, int], kept_runs.Record]:
   """With --extend, the published runs by cache key and seed."""
   names = catalogue.names() if EXTEND.value else ()
   published = map(catalogue.published, names)
@@ -591,148 +540,6 @@ def _explain_extend(
   )
 
 
-def _fixed_claims(
-  name: str,
-  of: study.Study,
-  wanted: list[study.Run],
-  folder: pathlib.Path,
-  earlier: kept_runs.Kept,
-) -> list[dict[str, Any]]:
-  """The claims that were stated before their runs could decide them."""
-  # Studies that share a folder share runs, so all their claims are noted now.
-  for other in () if study_file.is_path(name) else catalogue.names():
-    for claim in catalogue.load(other)[0].claims:
-      claims.first_stated(folder, other, claim)
-  made, reusable = study._made(folder), earlier.index(wanted) | _reusable()
-  published = catalogue.published(name) or {}
-  finished = [(-math.inf, kept) for kept in earlier.runs]
-  for run in wanted:
-    if kept := reusable.get((run.told, run.seed)):
-      finished.append((-math.inf, kept | {"labels": run.labels}))
-    elif workdir := made.get((run.told, run.seed)):
-      ended_s = study._read(workdir / "study.json")["ended_unix_s"]
-      finished.append((ended_s, study._kept(workdir, run)))
-  fixed = []
-  for claim in of.claims:
-    stated_s = claims.first_stated(folder, study_file.short_name(name), claim)
-    known = {"runs": [kept for ended_s, kept in finished if ended_s < stated_s]}
-    is_open = verdicts.judge(known, claim)[1] == verdicts.MISSING
-    if is_open or claims.is_fixed(published, claim):
-      fixed.append(claims.record(claim))
-  return fixed
-
-
-def _settings_of(
-  of: study.Study,
-  wanted: list[study.Run],
-  runs: list[Kept],
-  earlier: kept_runs.Kept,
-) -> dict[str, Any]:
-  """The settings of each measured point, as its first seed had them."""
-  points, seen = [], []
-  for kept in runs:
-    if (labels := kept["labels"]) in seen:
-      continue
-    seen.append(labels)
-    if old := earlier.outdated.get(tuple(labels.items())):
-      points.append((labels, old.config, kept.get("recipe", {})))
-      continue
-    run = next(
-      x
-      for x in (*wanted, *earlier.planned)
-      if (x.labels, x.seed) == (labels, kept["seed"])
-    )
-    arguments = run.arguments
-    if run.seconds:
-      arguments = study._with_budget(arguments, kept["budget"])
-    points.append((labels, study._resolved(arguments), kept.get("recipe", {})))
-  then = wanted[0].then if of.then else ()
-  settings = settings_lib.record(
-    points, study._resolved(then) if then else None
-  )
-  compared = differences.record(of, [point[:2] for point in points])
-  for point, more in zip(settings["points"], compared, strict=True):
-    point |= more
-    if old := earlier.outdated.get(tuple(point["labels"].items())):
-      given = point["given"].items()
-      special = differences.select_special(point["given"])
-      point["given"] = {k: x for k, x in given if k not in special}
-      point["given"] |= old.special
-  return settings
-
-
-def _subfolder(folder: pathlib.Path, name: str) -> str:
-  """Where below `runs` a study keeps its runs; empty for a folder's first."""
-  owner = folder / "runs" / ".study"
-  owner.parent.mkdir(exist_ok=True)
-  with contextlib.suppress(FileExistsError), owner.open("x") as file:
-    file.write(name)
-  if not owner.read_text():  # The disk was full.
-    owner.write_text(name)
-  return "" if owner.read_text() == name else name
-
-
-def _time(of: study.Study, folder: pathlib.Path) -> _Progress:
-  """All runs so far, after each. A seed is a repetition."""
-  measure, runs = _shipped.import_module(of.live).measure, []
-  begun_s = time.monotonic()
-  for seed in range(of.first_seed, of.first_seed + (SEEDS.value or of.seeds)):
-    for done in measure(folder.absolute() / "runs" / str(seed)):
-      print(", ".join(done["labels"].values()), "is done", file=sys.stderr)
-      took_s, begun_s = time.monotonic() - begun_s, time.monotonic()
-      # Nothing else may use a core meanwhile.
-      cpu_s = done.get("cpu_s", round(took_s * cores(), 1))
-      runs.append(done | {"seed": seed, "cpu_s": cpu_s})
-      yield runs
-
-
-def _count_runs(
-  of: study.Study, wanted: list[study.Run], finished: set[tuple[str, int]]
-) -> None:
-  """Says how many different runs the study has."""
-  keys = {(run.told, run.seed) for run in wanted}
-  text = f"The study has {len(keys)} run(s)"
-  if of.tuned:
-    text += f" at most, and makes them in turns to search for {of.tuned}"
-  if done := len(keys & finished):
-    text += f"; {done} are finished"
-  print(f"{text}.", file=sys.stderr, flush=True)
-
-
-def _check_needs(
-  of: study.Study,
-  wanted: list[study.Run],
-  finished: set[tuple[str, int]],
-  folder: pathlib.Path,
-) -> None:
-  """Opens the data of the missing runs, and says how much disk they need."""
-  distinct: dict[tuple[str, int], study.Run] = {}
-  for run in wanted:
-    distinct.setdefault((run.told, run.seed), run)
-  given = [
-    study._order(x) for key, x in distinct.items() if key not in finished
-  ]
-  if not given:
-    return
-  passes = corpora.check(given, is_remote=bool(_RAY.value))
-  disk = disk_lib.describe(
-    given, folder, is_moved=places.is_bucket(OUTPUT.value)
-  )
-  if of.tuned:
-    disk += " The search will skip some of these runs."
-  for line in filter(None, (disk, corpora.warn_of_repeats(passes))):
-    print(line, file=sys.stderr, flush=True)
-
-
-def _fetch_first_stages(output: places.Output, runs: list[study.Run]) -> None:
-  """Brings back the finished runs from which unfinished ones start."""
-  made = study._made(output.folder)
-  for run in runs:
-    if run.then and (run.told, run.seed) not in made:
-      if workdir := made.get(_name_first_stage(run)):
-        output.fetch(workdir)
-
-
 def _simulate(
   name: str,
   of: study.Study,
@@ -740,73 +547,28 @@ def _simulate(
   output: places.Output,
   earlier: kept_runs.Kept,
   failures: failures_lib.Failures,
-) -> _Progress:
-  """All wanted runs so far, after each and at the end."""
-  folder, measured = output.folder, earlier.index(wanted) | _reusable()
-  # Tuned runs have the names of untuned ones, which may be there already.
-  suffix = "-tuned" if _TUNE.value else ""
-  subfolder = _subfolder(folder, study_file.short_name(name) + suffix)
+) -> making.Progress:
+  """Makes the missing runs, as the flags say."""
   if EXTEND.value:
     _explain_extend(name, of, wanted)
-  _count_runs(of, wanted, measured.keys() | study._made(folder).keys())
-  _check_needs(of, wanted, measured.keys() | study._made(folder).keys(), folder)
-
-  def so_far() -> list[Kept]:
-    return [
-      measured[run.told, run.seed] | {"labels": run.labels}
-      for run in wanted
-      if (run.told, run.seed) in measured
-    ]
-
-  def make(some: list[study.Run]) -> Iterator[list[Kept]]:
-    distinct: dict[tuple[str, int], study.Run] = {}
-    for run in some:
-      distinct.setdefault((run.told, run.seed), run)
-    ended = measured.keys() | failures.list_keys()
-    missing = [run for key, run in distinct.items() if key not in ended]
-    _fetch_first_stages(output, missing)
-    for done in study.execute(
-      folder,
-      missing,
-      JOBS.value,
-      subfolder,
-      _ray_address=_RAY.value,
-      _goes_on=True,
-    ):
-      key = done["told"], done["seed"]
-      if "error" in done:
-        failures.add(distinct[key], done["error"])
-        yield so_far()
-        continue
-      is_drawn = done["seed"] == of.first_seed and "diverged" not in done
-      if of.timeline_s and is_drawn:
-        if workdir := study._made(folder).get(key):
-          output.fetch(workdir / "trace.json")
-        done["timeline"] = study.timeline(folder, distinct[key], of.timeline_s)
-      measured[key] = done
-      yield so_far()
-
-  def losses() -> dict[str, float]:
-    known = dict.fromkeys(failures.list_keys(), math.inf)
-    known |= {key: kept["loss"] for key, kept in measured.items()}
-    return {
-      told: x for (told, seed), x in known.items() if seed == of.first_seed
-    }
-
-  if of.tuned:
-    while needed := study.sweep(wanted, of.tuned, losses()):
-      yield from make(needed)
-    wanted = study.best(wanted, of.tuned, losses())
-  yield from make(wanted)
-  yield so_far()
+  # Tuned runs have the names of untuned ones, which may be there already.
+  suffix = "-tuned" if _TUNE.value else ""
+  options = making.Options(
+    owner=study_file.short_name(name) + suffix,
+    jobs=JOBS.value,
+    ray_address=_RAY.value,
+    has_bucket=places.is_bucket(OUTPUT.value),
+  )
+  known = earlier.index(wanted) | _reusable()
+  return making.simulate(of, wanted, known, output, failures, options)
 
 
 def main(argv: list[str]) -> None:
   """Lists the studies, runs one, or makes the pages of all."""
   _shipped.prepare_imports()
   if LIST.value:
-    named = [x for x in argv[1:] if x in (*catalogue.names(), _PAPER)]
-    print("\n".join(map(_describe, named)) or overview())
+    named = [x for x in argv[1:] if x in (*catalogue.names(), listing.PAPER)]
+    print("\n".join(map(listing.describe, named)) or listing.describe_all())
     return
   is_own = _has_own_settings() or any(map(study_file.is_path, argv[1:]))
 
@@ -825,7 +587,7 @@ def main(argv: list[str]) -> None:
   except failures_lib.RunsFailed as error:
     code = Exit.USER_ERROR if error.is_rejected else Exit.FAILED
     leave(places.translate_paths(f"error: {error}", OUTPUT.value), code)
-  except (study._RejectedInput, ValueError) as error:
+  except (orders.RejectedInput, ValueError) as error:
     message = places.translate_paths(f"error: {error}", OUTPUT.value)
     leave(message, Exit.USER_ERROR)
   except RuntimeError as error:
@@ -863,21 +625,21 @@ def _usage_problem(names: list[str]) -> str:
     return "name one study, or a study's file; --list shows them all"
   shipped = catalogue.names()
   for name in names:
-    if not study_file.is_path(name) and name not in (*shipped, _PAPER):
+    if not study_file.is_path(name) and name not in (*shipped, listing.PAPER):
       return (
         f"no study {name!r}; there are {', '.join(shipped)}. `paper` "
         "runs those of the paper. The name of a study's file ends in .py."
       )
     is_shipped = not study_file.is_path(name)
-    has_quick = name == _PAPER or (is_shipped and items.accepts_quick(name))
+    has_quick = name == listing.PAPER or (is_shipped and items.accepts_quick(name))
     if QUICK.value and not has_quick:
       return (
         "--quick is for `paper` and its studies. Shorten this one with "
         "--tokens and --seeds."
       )
-    if (QUICK.value or name == _PAPER) and TOKENS.value:
+    if (QUICK.value or name == listing.PAPER) and TOKENS.value:
       return "--quick and `paper` have their own budgets. Leave out --tokens."
-    if name == _PAPER and ONLY.value:
+    if name == listing.PAPER and ONLY.value:
       return "--only is for one study. Name it instead of `paper`."
     if study_file.is_path(name) and PUBLISH.value:
       return (

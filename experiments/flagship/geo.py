@@ -17,8 +17,9 @@ from typing import Any
 from ddiloco import _shipped
 from ddiloco.checks.chaos import s3
 from ddiloco.engine.version import code_version
+from ddiloco.live.run.exchanges import open_exchange
 from ddiloco.live.run.monitor import Monitor
-from ddiloco.live.run.workdir import has_run, open_exchange, read_start
+from ddiloco.live.run.stored_run import has_run, read_start
 from ddiloco.planning.plan import model_of
 
 from . import config as flagship

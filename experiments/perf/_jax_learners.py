@@ -25,7 +25,7 @@ from ddiloco.engine.learner.life import LearnerLife
 from ddiloco.engine.telemetry import LearnerTelemetry
 from ddiloco.live import memory
 from ddiloco.live.driver import Driver
-from ddiloco.live.run.workdir import settle_config
+from ddiloco.live.run.resolving import settle_config
 from ddiloco.live.setup import open_setup
 from ddiloco.lm import program as lm_program
 from ddiloco.lm.data import Batch

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple, Self
 from absl import app, flags
 
 from ddiloco.engine.version import code_version
-from ddiloco.live.run.workdir import cores
+from ddiloco.live.run.resolving import cores
 from ddiloco.report import folders
 from experiments._runner.tables import table
 

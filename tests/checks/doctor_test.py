@@ -15,7 +15,7 @@ from ddiloco.config.types import Exit
 from ddiloco.engine.version import code_version
 from ddiloco.live import accelerators
 from ddiloco.live.accelerators import Found
-from ddiloco.live.run.workdir import open_exchange
+from ddiloco.live.run.exchanges import open_exchange
 from ddiloco.protocol import keys, tape
 from ddiloco.store.sealing import RunKey
 from tests.launch.commands import launch

@@ -10,7 +10,7 @@ import subprocess
 import pytest
 
 from ddiloco.engine.records import read_record
-from ddiloco.live.run import workdir as workdir_lib
+from ddiloco.live.run import exchanges, stored_run
 from ddiloco.live.run.monitor import Monitor
 from ddiloco.protocol import keys
 from ddiloco.protocol.messages import Lease
@@ -35,7 +35,7 @@ class Hosts:
     self.commands, self.folder, self.url = commands, folder, url
     self.prefix, self.running, self.own = prefix, {}, {0: {}, 1: {}}
     self.config = {"sync_quorum_min": 1, "stop_rounds": ENDLESS} | config
-    self.exchange = workdir_lib.open_exchange(url)
+    self.exchange = exchanges.open_exchange(url)
 
   def workdir(self, host):
     return self.folder / f"host-{host}"
@@ -71,9 +71,9 @@ class Hosts:
     assert not (third.workdir / "config.json").exists()
 
   def read_commit(self):
-    if not workdir_lib.has_run(self.exchange):
+    if not stored_run.has_run(self.exchange):
       return None
-    monitor = Monitor(self.exchange, workdir_lib.read_start(self.exchange)[1])
+    monitor = Monitor(self.exchange, stored_run.read_start(self.exchange)[1])
     monitor.poll()
     return monitor.view.commit
 

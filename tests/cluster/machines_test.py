@@ -8,7 +8,7 @@ from ddiloco.config import ConfigError, from_dict
 from ddiloco.live import accelerators
 from ddiloco.live.accelerators import GPU, TPU, Found
 from ddiloco.live.children import Journal
-from ddiloco.live.run import workdir as workdir_lib
+from ddiloco.live.run import resolving
 from tests.report.liveness_test import MEMBER, Beating
 
 
@@ -47,11 +47,11 @@ def test_a_machine_has_its_learners_and_a_standby_for_each_shard(tmp_path):
 
 
 def test_only_its_own_learners_share_a_machines_cores(tmp_path, monkeypatch):
-  monkeypatch.setattr(workdir_lib, "cores", lambda: 24)
-  config = workdir_lib.resolve_config(
+  monkeypatch.setattr(resolving, "cores", lambda: 24)
+  config = resolving.resolve_config(
     tmp_path, make_config(), started=False, learners=2
   )
-  settled = workdir_lib.settle_config(tmp_path, config, started=False)
+  settled = resolving.settle_config(tmp_path, config, started=False)
   assert settled.learners.threads == 12
 
 

@@ -9,7 +9,7 @@ from absl import flags
 from ddiloco.config import flags as flags_lib
 from ddiloco.config import resolver
 from ddiloco.engine.data import epochs
-from ddiloco.live.run import workdir as workdir_lib
+from ddiloco.live.run import resolving
 from ddiloco.lm.weights import digests
 from tests.launch.spelling_test import config_of
 from tests.lm.text import layouts
@@ -42,7 +42,7 @@ def test_other_data_is_counted_again(tmp_path):
     (tmp_path / f"{name}.jsonl").write_text(jsonl(rows))
   large, small = (f"data.path={tmp_path}/{x}.jsonl" for x in ("large", "small"))
   first = config_of("stop.epochs=2", large)
-  first = workdir_lib.settle_config(tmp_path, first, started=False)
+  first = resolving.settle_config(tmp_path, first, started=False)
   second = config_of(small, config=tmp_path / "config.json")
   second = epochs.count(second, tmp_path)
   assert second.stop.tokens < first.stop.tokens / 5

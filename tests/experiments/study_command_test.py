@@ -279,7 +279,8 @@ from experiments import study
 from experiments._runner.jobs import job
 gc.disable()  # A run of a large model allocates too few objects to trigger it.
 run = study.Run({}, 0, ("--config=toy.py", "--config.stop.rounds=6"))
-job.simulate(pathlib.Path("run").absolute(), study._order(run), run.arguments)
+order = study.make_order(run)
+job.simulate(pathlib.Path("run").absolute(), order, run.arguments)
 left = len(jax.live_arrays())
 gc.collect()
 print("arrays that only cycles hold:", left - len(jax.live_arrays()))

@@ -27,7 +27,7 @@ from ddiloco.engine.version import code_version
 def execute(folder, wanted, *_, **__):
   for run in wanted:
     print("made", run.name)
-    config = study._resolved(run.arguments)
+    config = run_flags.resolve(run.arguments)
     yield dict(
       labels=run.labels, seed=run.seed, told=run.told, recipe=choices(config),
       code_version=code_version(), loss=1 + abs(config.inner.clip_norm - 2),

@@ -12,7 +12,13 @@ import pytest
 from ddiloco.config import ConfigError
 from ddiloco.config import derived as derived_lib
 from experiments import study
-from experiments._runner import differences, settings, tables, verdicts
+from experiments._runner import (
+  differences,
+  run_flags,
+  settings,
+  tables,
+  verdicts,
+)
 from experiments.study import Claim
 from tests.experiments.study_command_test import ROOT, commands, source, write
 from tests.extensions.examples import EAGER
@@ -36,7 +42,7 @@ def plan(arms, tokens=(1_200_000,), **fields):
   fields = {"claims": [], "config": "quickstart", "defaults": {}} | fields
   of = study.Study("", {"arm": arms}, **fields)
   runs = study.runs(of, tokens, 1)
-  return of, {x.name[:-2]: study._resolved(x.arguments) for x in runs}
+  return of, {x.name[:-2]: run_flags.resolve(x.arguments) for x in runs}
 
 
 def announced(arms, **fields):

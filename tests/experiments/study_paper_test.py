@@ -10,7 +10,7 @@ import pytest
 
 from ddiloco.engine import loading
 from experiments import study
-from experiments._runner import catalogue, pages, verdicts
+from experiments._runner import catalogue, pages, run_flags, verdicts
 from experiments._runner.paper import index, items
 from experiments.studies import _base_run
 from tests.experiments.study_command_test import commands
@@ -27,7 +27,7 @@ def rows_of(page):
 def first_configs(name):
   of = catalogue.load(name)[0]
   runs = study.runs(of, of.tokens, 1)
-  return [(run.labels, study._resolved(run.arguments)) for run in runs]
+  return [(run.labels, run_flags.resolve(run.arguments)) for run in runs]
 
 
 def test_the_index_has_every_table_in_order():

@@ -11,7 +11,15 @@ import pytest
 
 from ddiloco.config import from_dict
 from experiments import study
-from experiments._runner import claims, kept_runs, catalogue, overview, pages, verdicts
+from experiments._runner import (
+  catalogue,
+  claims,
+  kept_runs,
+  overview,
+  pages,
+  run_flags,
+  verdicts,
+)
 from experiments._runner import labels as labels_lib
 from experiments._runner.paper import index as paper_index
 from experiments.parity import config as parity_config
@@ -162,7 +170,7 @@ def test_runs_of_a_study_are_legal_and_its_claims_are_about_them(name):
   runs = study.runs(of, of.tokens, of.seeds)
   assert len({run.name for run in runs}) == len(runs)
   for run in () if of.commit or of.live else runs[: len(runs) // of.seeds]:
-    config = study._resolved(run.arguments)
+    config = run_flags.resolve(run.arguments)
     sizes = config.learners.batch_size
     batch = sum(sizes * (config.learners.count // len(sizes)))
     # Three learners share 30, or 48 questions about images. In some studies

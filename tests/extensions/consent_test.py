@@ -19,7 +19,7 @@ from ddiloco.engine.learner.arrays import LearnerArrays
 from ddiloco.engine.plugins import importing
 from ddiloco.live import log
 from ddiloco.live.run import consent as consent_lib
-from ddiloco.live.run import workdir as run_workdir
+from ddiloco.live.run import resolving
 from ddiloco.loop import place as place_lib
 from ddiloco.protocol import keys, messages
 from ddiloco.report import workdir as workdir_lib
@@ -245,7 +245,7 @@ def test_a_loops_syncer_refuses_what_was_added_to_the_folder(
   island = ddiloco.join(shared, {"w": np.ones(4, np.float32)})
   config = workdir_lib.read_config(shared)
   config = config.with_keys("live", metrics=NAMED["live.metrics"])
-  run_workdir.settle_config(shared, config, started=False)
+  resolving.settle_config(shared, config, started=False)
   with pytest.raises(Exception, match="is not imported"), island:
     pass
   assert not imported()

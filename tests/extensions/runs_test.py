@@ -11,7 +11,7 @@ import ddiloco
 from ddiloco.checks.selftest import devices
 from ddiloco.checks.selftest.record import CheckResult
 from ddiloco.config import ConfigError
-from ddiloco.live.run import workdir as workdir_lib
+from ddiloco.live.run import resolving
 from ddiloco.planning import chips, forecast, plan
 from ddiloco.planning.assumptions import Assumptions
 from experiments.flagship import config as flagship
@@ -61,7 +61,7 @@ def test_a_run_with_all_four_is_steered_recovers_and_replays(tmp_path, rates):  
     stop={"rounds": 52},
     **EXCHANGED,
   )
-  workdir_lib.settle_config(tmp_path, config, started=False)
+  resolving.settle_config(tmp_path, config, started=False)
   faults = (
     "at round 12 kill learner 1 for 0.1s; at round 20 kill syncer for 0.1s"
   )

@@ -10,7 +10,7 @@ from ddiloco.checks.replay import history
 from ddiloco.config.types import WIRE_FORMAT
 from ddiloco.engine.compute import facts
 from ddiloco.engine.version import code_version
-from ddiloco.live.run import workdir as run_workdir
+from ddiloco.live.run import resolving
 from ddiloco.protocol import keys, messages, wire
 from ddiloco.protocol.formats import RELEASES
 from ddiloco.protocol.learner_options import Resumed
@@ -275,5 +275,5 @@ def test_nothing_is_written_while_an_earlier_release_trains(
 def test_a_resume_can_change_the_config_file_of_the_first_release(tmp_path):
   workdir = runs.unpack(4, tmp_path).workdir
   config = workdir_lib.read_config(workdir).with_keys("stop", rounds=70)
-  run_workdir.settle_config(workdir, config, started=True)
+  resolving.settle_config(workdir, config, started=True)
   assert workdir_lib.read_config(workdir) == config

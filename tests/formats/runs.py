@@ -10,7 +10,7 @@ import tarfile
 
 import blake3
 
-from ddiloco.live.run import workdir as workdir_lib
+from ddiloco.live.run import exchanges
 from ddiloco.store.exchange import TensorStoreExchange
 from tests.store import stores
 
@@ -56,8 +56,8 @@ class Stored:
     return (f"--workdir={self.workdir}", f"--exchange={self.url}", *key)
 
   def open(self):
-    key = self.key_file and workdir_lib.read_key(str(self.key_file))
-    return workdir_lib.open_exchange(self.url, key)
+    key = self.key_file and exchanges.read_key(str(self.key_file))
+    return exchanges.open_exchange(self.url, key)
 
   def objects(self):
     """Every object of the exchange, as it is stored."""

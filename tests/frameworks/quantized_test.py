@@ -3,7 +3,7 @@
 import pytest
 
 import ddiloco
-from ddiloco.live.run import workdir as workdir_lib
+from ddiloco.live.run import exchanges
 from ddiloco.protocol import keys, wire
 from tests.frameworks.common import SETTINGS, list_warnings, pause
 
@@ -99,7 +99,7 @@ def test_codes_that_are_rounded_differently_are_accepted(tmp_path):
 def test_a_run_without_a_record_of_the_base_opens(tmp_path, caplog):
   """Up to release 0.10.0, the record left such tensors out."""
   trained = train(tmp_path, quantize(draw(0)))
-  exchange = workdir_lib.open_exchange(str(tmp_path / "exchange"), None)
+  exchange = exchanges.open_exchange(str(tmp_path / "exchange"), None)
   for key in keys.FROZEN, keys.FROZEN_COPY:
     assert b"base/codes" in exchange.get(key).value
     exchange.put(key, wire.frame("frozen", {}))

@@ -8,7 +8,7 @@ import sys
 import numpy as np
 import pytest
 
-from ddiloco.live.run import workdir as workdir_lib
+from ddiloco.live.run import exchanges
 from ddiloco.report import run as run_lib
 from tests.frameworks.common import WARNINGS
 from tests.live import processes
@@ -34,7 +34,7 @@ def check_results(workdir, count):
 
 
 def read_restarts(workdir):
-  exchange = workdir_lib.open_exchange(str(workdir / "exchange"))
+  exchange = exchanges.open_exchange(str(workdir / "exchange"))
   with contextlib.closing(exchange):
     return run_lib.load(exchange, workdir).learners
 

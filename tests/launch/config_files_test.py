@@ -9,7 +9,7 @@ from absl import flags
 from ddiloco import configs
 from ddiloco.config import ConfigError, from_dict
 from ddiloco.config import flags as flags_lib
-from ddiloco.live.run import workdir as workdir_lib
+from ddiloco.live.run import resolving
 from tests.launch.spelling_test import config_of
 
 VALUES = {
@@ -96,7 +96,7 @@ def test_aliases_that_expand_without_bound_are_refused(tmp_path, form):
 
 
 def store(config, workdir):
-  return workdir_lib.settle_config(workdir, config, started=False)
+  return resolving.settle_config(workdir, config, started=False)
 
 
 @pytest.mark.parametrize("name", ["quickstart", "quickstart:diloco", "tpu"])

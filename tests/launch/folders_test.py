@@ -9,6 +9,7 @@ import pytest
 import ddiloco
 from ddiloco.api import simulation
 from ddiloco.config import ConfigError
+from ddiloco.live.run import exchanges
 from ddiloco.live.run import workdir as workdir_lib
 from ddiloco.lm.weights import export
 from ddiloco.loop import place
@@ -143,7 +144,7 @@ def test_a_run_may_move_but_no_other_may_take_its_workdir(tmp_path):
   other = stored.unpack(14, tmp_path, variant="_joined").url
 
   def claim(url):
-    workdir_lib.claim(workdir, workdir_lib.open_exchange(str(url)))
+    workdir_lib.claim(workdir, exchanges.open_exchange(str(url)))
     return workdir_lib.exchange_url(workdir, "")
 
   assert claim(store) == str(store)
@@ -159,7 +160,7 @@ def test_a_run_may_leave_a_server_that_is_gone(tmp_path, monkeypatch):
   workdir, store = move_exchange(15, tmp_path)
   gone = "s3://bucket/run?endpoint=http://127.0.0.1:9"
   (workdir / "exchange.url").write_text(gone)
-  workdir_lib.claim(workdir, workdir_lib.open_exchange(str(store)))
+  workdir_lib.claim(workdir, exchanges.open_exchange(str(store)))
   assert workdir_lib.exchange_url(workdir, "") == str(store)
 
 

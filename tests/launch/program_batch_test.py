@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from ddiloco.config import ConfigError, from_dict, resolver
-from ddiloco.live.run import workdir as workdir_lib
+from ddiloco.live.run import exchanges, stored_run
 from experiments._runner import sharing
 from tests.launch.commands import done
 from tests.launch.spelling_test import config_of
@@ -77,8 +77,8 @@ def test_the_baseline_and_the_page_have_the_real_batch(tmp_path, file):
   assert "global batch: 128 in four; 32 in small" in compare("small")
 
   # Release 0.5.0 stored such a run for the flag alone, and it must resume.
-  exchange = workdir_lib.open_exchange(str(tmp_path / "small/exchange"))
-  _, stored = workdir_lib.read_start(exchange)
+  exchange = exchanges.open_exchange(str(tmp_path / "small/exchange"))
+  _, stored = stored_run.read_start(exchange)
   today = config_of("algorithm=data_parallel", config=file)
   kept = resolver.resolve(
     KEYS, {"algorithm": "data_parallel"}, resolver.StoredRun(stored, format=12)

@@ -7,7 +7,7 @@ import pytest
 
 from ddiloco.checks.chaos import harness
 from ddiloco.config import from_dict, recipe
-from ddiloco.live.run import workdir as workdir_lib
+from ddiloco.live.run import stored_run
 from ddiloco.loop import place as place_lib
 from ddiloco.report.workdir import read_config
 from ddiloco.store.exchange import TensorStoreExchange
@@ -106,6 +106,6 @@ def test_a_live_run_is_extended_from_other_workdirs_and_replays(tmp_path):
       role.finish()
       assert DERIVED not in role.stderr
   store = TensorStoreExchange(str(workdir / "exchange"))
-  last = workdir_lib.launched_config(store)
+  last = stored_run.launched_config(store)
   assert last == first.with_keys("stop", rounds=12_000)
   assert replay_to_the_end(workdir) >= 30

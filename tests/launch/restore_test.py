@@ -6,7 +6,7 @@ import shutil
 import pytest
 
 from ddiloco.config.types import Exit
-from ddiloco.live.run.workdir import settle_config
+from ddiloco.live.run.resolving import settle_config
 from ddiloco.loop import ties
 from ddiloco.protocol import keys, messages, wire
 from ddiloco.protocol.messages import Commit

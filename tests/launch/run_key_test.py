@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from ddiloco.live.run.workdir import open_exchange, read_key
+from ddiloco.live.run.exchanges import open_exchange, read_key
 from ddiloco.protocol import keys
 from tests.launch.commands import assert_user_error, contents, launch
 from tests.live.processes import run_flags

@@ -13,6 +13,7 @@ from ddiloco.config import ConfigError
 from ddiloco.config.types import Exit
 from ddiloco.live import evaluator as lib
 from ddiloco.live.checkpoint import Checkpoints
+from ddiloco.live.run import exchanges
 from ddiloco.live.run import workdir as workdir_lib
 from ddiloco.live.setup import open_setup
 from ddiloco.lm.program import build
@@ -36,7 +37,7 @@ def world_fixture(tmp_path_factory):
     merge={"rule": "average"},
     model={"layers": 1},
   )
-  store = workdir_lib.open_exchange(workdir_lib.exchange_url(workdir, ""))
+  store = exchanges.open_exchange(workdir_lib.exchange_url(workdir, ""))
   assert simulate(config, workdir=workdir, store=store, seed=1) is Exit.OK
   states = {}
   for learner, steps in ((0, 3), (2, 5)):

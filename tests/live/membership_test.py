@@ -9,7 +9,7 @@ import pathlib
 
 import pytest
 
-from ddiloco.live.run.workdir import open_exchange, read_key
+from ddiloco.live.run.exchanges import open_exchange, read_key
 from ddiloco.protocol import keys, messages, syncer_types, wire
 from ddiloco.protocol.messages import Member
 from ddiloco.store.exchange import TensorStoreExchange

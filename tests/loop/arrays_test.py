@@ -12,8 +12,8 @@ from ddiloco.algo import codecs
 from ddiloco.config import ConfigError
 from ddiloco.loop import initial, place, ties
 from ddiloco.loop import program as program_lib
-from ddiloco.loop.leaves import Tree, is_replicated, numeric_leaves
 from ddiloco.loop.timing import DispatchLimiter, make_marker, metrics_of
+from ddiloco.loop.trees import Tree, is_replicated, numeric_leaves
 from ddiloco.protocol.learner_types import ApplyFragments, Encode, Step
 from ddiloco.protocol.messages import Contribution
 

@@ -12,7 +12,7 @@ import pytest
 
 import ddiloco
 from ddiloco.engine.learner.arrays import LearnerArrays
-from ddiloco.live.run import restore
+from ddiloco.live.run import exchanges, restore
 from ddiloco.live.run import workdir as workdir_lib
 from ddiloco.protocol import keys
 from tests.launch.commands import done
@@ -65,7 +65,7 @@ def test_leaves_of_two_types_lose_no_work(tmp_path):
 
 def list_snapshots(run, idle_steps):
   """Returns the steps of each snapshot with two intervals of them, by round."""
-  exchange = workdir_lib.open_exchange(workdir_lib.exchange_url(run, ""))
+  exchange = exchanges.open_exchange(workdir_lib.exchange_url(run, ""))
   taken = {
     manifest.commit.round: header.state.step - idle_steps
     for manifest in restore.listing(exchange)

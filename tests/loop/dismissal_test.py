@@ -12,6 +12,7 @@ import pytest
 
 import ddiloco
 from ddiloco.checks.replay import history
+from ddiloco.live.run import exchanges
 from ddiloco.live.run import workdir as workdir_lib
 from ddiloco.protocol.learner_types import Step
 from tests.configs import STRICT_GUARD
@@ -100,7 +101,7 @@ def test_a_loop_that_meets_harder_data_trains_as_before(run):
         tree = island.step(shifted(tree, 0.01), tokens=3, loss=loss)
         steps += 1
   url = workdir_lib.exchange_url(run, "")
-  with contextlib.closing(workdir_lib.open_exchange(url)) as store:
+  with contextlib.closing(exchanges.open_exchange(url)) as store:
     past = history.load(store)
   (life,) = [x for x in past.lives if x.learner == 1]
   commands = runs.commands_of(life, Step)

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 import ddiloco
+from ddiloco.live.run import exchanges
 from ddiloco.live.run import workdir as workdir_lib
 from ddiloco.protocol import keys
 from ddiloco.store.sealing import SealedExchange
@@ -59,7 +60,7 @@ def download_fixture(monkeypatch):
 
 def list_weights(folder):
   url = workdir_lib.exchange_url(folder, "")
-  with contextlib.closing(workdir_lib.open_exchange(url)) as exchange:
+  with contextlib.closing(exchanges.open_exchange(url)) as exchange:
     return [key for prefix in WEIGHTS for key in exchange.list(prefix)]
 
 

@@ -10,6 +10,7 @@ import pytest
 
 import ddiloco
 from ddiloco.live import children
+from ddiloco.live.run import exchanges
 from ddiloco.live.run import workdir as workdir_lib
 from ddiloco.live.run.monitor import View
 from ddiloco.loop import ending
@@ -29,7 +30,7 @@ def join(folder, learner, **more):
 
 def is_all_merged(folder):
   url = workdir_lib.exchange_url(folder, "")
-  with contextlib.closing(workdir_lib.open_exchange(url)) as exchange:
+  with contextlib.closing(exchanges.open_exchange(url)) as exchange:
     return ending.find_last_round(exchange) <= newest_round(folder)
 
 

@@ -14,7 +14,7 @@ import pytest
 import ddiloco
 from ddiloco.engine import startup
 from ddiloco.live.driver import run_job
-from ddiloco.live.run import reader
+from ddiloco.live.run import exchanges, reader, stored_run
 from ddiloco.live.run import workdir as workdir_lib
 from ddiloco.protocol import keys
 from ddiloco.protocol.rules import COMPLETED
@@ -42,7 +42,7 @@ def join(folder, learner=0, **more):
 
 def open_exchange(folder):
   url = workdir_lib.exchange_url(folder, "")
-  return contextlib.closing(workdir_lib.open_exchange(url))
+  return contextlib.closing(exchanges.open_exchange(url))
 
 
 def train_step(weights, rng):
@@ -120,7 +120,7 @@ def test_reading_a_large_final_model_shows_progress_and_can_be_interrupted(
     interrupt.set()
 
   with open_exchange(lone[0]) as exchange, pytest.raises(KeyboardInterrupt):
-    config = workdir_lib.launched_config(exchange)
+    config = stored_run.launched_config(exchange)
     job = startup.find_newest(make_schedule(config.sync))
     newest = run_job(job, lambda call: call.on(exchange), interrupt)
     where = exchange, config, newest, None, fragments

@@ -11,9 +11,9 @@ import pytest
 import ddiloco
 from ddiloco.engine.arrays.placing import fragment_of
 from ddiloco.loop import host_memory, place, program
-from ddiloco.loop.leaves import Tree, is_replicated, numeric_leaves
 from ddiloco.loop.observers import LoopStep
 from ddiloco.loop.ties import Ties
+from ddiloco.loop.trees import Tree, is_replicated, numeric_leaves
 from tests.loop.arrays_test import FORMS
 from tests.loop.own_loop import SETTINGS, train
 

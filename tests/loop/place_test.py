@@ -11,7 +11,7 @@ import pytest
 import ddiloco
 from ddiloco.live import children
 from ddiloco.live.log import logger
-from ddiloco.live.run import workdir as workdir_lib
+from ddiloco.live.run import exchanges
 from ddiloco.loop import average, place, ties
 from ddiloco.store.interface import DamagedRun
 from tests.formats import runs as stored
@@ -20,7 +20,7 @@ from tests.store import stores
 
 def workdir_of(url, given=None):
   """The workdir for a URL. Only a directory's exchange is read."""
-  with contextlib.closing(workdir_lib.open_exchange(url)) as exchange:
+  with contextlib.closing(exchanges.open_exchange(url)) as exchange:
     return place.workdir_of(url, given, exchange)
 
 

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 import ddiloco
+from ddiloco.live.run import exchanges
 from ddiloco.live.run import workdir as workdir_lib
 from ddiloco.live.run.status import Watch
 from ddiloco.loop import timing
@@ -56,7 +57,7 @@ def test_the_log_the_status_and_the_report_name_them(tmp_path, caplog):
       train(first, seed=0, steps=1)
   assert caplog.text.count(WARNING) == 2, "once for each of the two"
   url = workdir_lib.exchange_url(tmp_path, "")
-  with contextlib.closing(workdir_lib.open_exchange(url)) as exchange:
+  with contextlib.closing(exchanges.open_exchange(url)) as exchange:
     watch = Watch(exchange)
     assert WARNING in watch.look()
   (problem,) = [x for x in watch.problems if x.kind == "same_batches"]
@@ -81,7 +82,7 @@ def test_the_learner_that_is_ahead_warns_soon_too(
       check._thread.join()
 
   losses, other = np.random.default_rng(0).normal(size=(2, STEPS)).tolist()
-  with contextlib.closing(workdir_lib.open_exchange(str(tmp_path))) as exchange:
+  with contextlib.closing(exchanges.open_exchange(str(tmp_path))) as exchange:
     step(first := begin(exchange, 0, losses), 20)
     step(begin(exchange, 2, losses), 0)
     assert caplog.text.count(WARNING) == 1

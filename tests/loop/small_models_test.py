@@ -10,7 +10,7 @@ import pytest
 
 import ddiloco
 from ddiloco.config import ConfigError
-from ddiloco.loop import leaves, place
+from ddiloco.loop import place, trees
 from ddiloco.report.workdir import read_config
 from tests.loop.own_loop import SETTINGS
 
@@ -21,7 +21,7 @@ STRIDED = {"fragmentation": "layer_strided"}
 
 
 def count_fragments(folder, params, **sync):
-  describe = functools.partial(leaves.describe_tensors, params)
+  describe = functools.partial(trees.describe_tensors, params)
   run, exchange = place.find(str(folder), None, None, {"sync": sync}, describe)
   exchange.close()
   assert read_config(folder) == run.config, "the syncer reads this file"

@@ -10,8 +10,8 @@ import pytest
 
 from ddiloco.algo import fragments, packing
 from ddiloco.loop import freeing
-from ddiloco.loop.leaves import Tree
 from ddiloco.loop.pieces import LeafPieces
+from ddiloco.loop.trees import Tree
 from tests.algo.arrays import bits, draw
 
 SHAPES = [(4, 32), (64,), (7,), (4, 32), (3, 50)]

@@ -7,7 +7,7 @@ import pytest
 import safetensors.numpy
 
 import ddiloco
-from ddiloco.live.run import restore
+from ddiloco.live.run import exchanges, restore
 from ddiloco.live.run import workdir as workdir_lib
 from tests.launch.commands import done, launch
 from tests.live.processes import DEADLINE_S
@@ -43,7 +43,7 @@ def test_the_model_from_before_the_second_join_is_restored(tmp_path):
   assert measure_error(run) < 0.001
   train(run, rate=-0.5)
   assert measure_error(run) > 1
-  store = workdir_lib.open_exchange(workdir_lib.exchange_url(run, ""))
+  store = exchanges.open_exchange(workdir_lib.exchange_url(run, ""))
   (point,) = (x for x in restore.listing(store) if x.before_resume)
   flags = f"--round={point.commit.round}", f"--into={back}"
   said = done("restore", f"--workdir={run}", *flags).out

@@ -15,7 +15,7 @@ import ddiloco
 from ddiloco.algo.fragments import Layout
 from ddiloco.api import params as params_lib
 from ddiloco.engine.arrays.placing import params_digest
-from ddiloco.live.run import workdir as workdir_lib
+from ddiloco.live.run import exchanges, stored_run
 from tests.launch.commands import SMALL, contents, done, flip
 from tests.live.processes import ROOT
 from tests.sim import program, small
@@ -30,8 +30,8 @@ CONFIG = small.make_config(
 
 def digest(workdir, params, key=None):
   """The digest of parameters, as a run's summary has it."""
-  store = workdir_lib.open_exchange(str(workdir / "exchange"), key)
-  genesis = workdir_lib.read_start(store)[0].genesis
+  store = exchanges.open_exchange(str(workdir / "exchange"), key)
+  genesis = stored_run.read_start(store)[0].genesis
   store.close()
   return params_digest(Layout.from_json(json.loads(genesis.layout)), params)
 
@@ -179,7 +179,7 @@ def test_a_run_with_a_key_and_frozen_parameters(tmp_path):
     ddiloco.load_params(workdir, exchange=str(store), run_key_file=key),
     ddiloco.load_params(store, like=initial_params(), run_key_file=key),
   ):
-    assert digest(tmp_path, params, workdir_lib.read_key(key)) == expected
+    assert digest(tmp_path, params, exchanges.read_key(key)) == expected
     first = (jax.tree.leaves(tree)[0] for tree in (params, initial_params()))
     assert np.array_equal(*first)
 

@@ -138,7 +138,7 @@ def test_the_report_names_the_real_h_and_its_cause(tmp_path):
 
   (tmp_path / "study.json").write_text('{"cpu_s": 1}')
   run = study.Run({"store": "slow"}, 0, ("--config=quickstart",))
-  results = {"runs": [study._kept(tmp_path, run)]}
+  results = {"runs": [study.summarize(tmp_path, run)]}
   head, _, row = tables.numbers(
     study.Study("", {}, claims=[]), results
   ).splitlines()

@@ -6,7 +6,7 @@ import os
 import pytest
 
 from ddiloco.config import ConfigError, LiveConfig
-from ddiloco.live.run import workdir
+from ddiloco.live.run import exchanges
 from ddiloco.loop import place
 from ddiloco.store import settings
 
@@ -29,8 +29,8 @@ def mount_as(tmp_path, monkeypatch):
 
 
 def check(url, locking="os"):
-  with contextlib.closing(workdir.open_exchange(url)) as exchange:
-    workdir.check_exchange(exchange, LiveConfig(file_locking=locking))
+  with contextlib.closing(exchanges.open_exchange(url)) as exchange:
+    exchanges.check_exchange(exchange, LiveConfig(file_locking=locking))
 
 
 @pytest.mark.parametrize("kind", ["fuse.gcsfuse runs", "fuse mountpoint-s3"])
@@ -41,7 +41,7 @@ def test_a_mounted_bucket_can_only_be_read(mount_as, tmp_path, kind, locking):
   with pytest.raises(ConfigError, match="FUSE mount.*gs:// or s3:// URL"):
     check(url, locking)
   assert not (tmp_path / "not").exists()
-  assert workdir.open_exchange(url).get("k") is None
+  assert exchanges.open_exchange(url).get("k") is None
 
 
 @pytest.mark.parametrize("kind", ["fuse.sshfs me@host:", "fuse unheard-of"])

@@ -6,7 +6,7 @@ import pytest
 
 from ddiloco.checks.chaos import s3
 from ddiloco.config import ConfigError, LiveConfig
-from ddiloco.live.run import workdir
+from ddiloco.live.run import exchanges
 from ddiloco.store import errors, opening
 from ddiloco.store.exchange import TensorStoreExchange
 from ddiloco.store.interface import ExchangeError, ExchangeRefused
@@ -27,7 +27,7 @@ def url(proxy):
 
 
 def check(url):
-  workdir.check_exchange(workdir.open_exchange(url), LiveConfig())
+  exchanges.check_exchange(exchanges.open_exchange(url), LiveConfig())
 
 
 def refusal_of(url):

@@ -21,7 +21,7 @@ from huggingface_hub.utils import _http
 from ddiloco.checks.chaos import s3
 from ddiloco.config import ConfigError, LiveConfig
 from ddiloco.live.checkpoint import Checkpoints
-from ddiloco.live.run import workdir
+from ddiloco.live.run import exchanges, stored_run, workdir
 from ddiloco.lm import hub as hub_lib
 from ddiloco.lm.text import listing
 from ddiloco.lm.tokens import manifest
@@ -71,12 +71,12 @@ def gcs_fixture(monkeypatch):
 @pytest.mark.parametrize("fault", FAULTS)
 def test_the_exchange(s3, fault):
   url, live = stores.new_s3_url(s3.port), LiveConfig()
-  exchange = workdir.open_exchange(url, deadline_s=1.0)
-  assert not check(s3, fault, lambda: workdir.has_run(exchange))
+  exchange = exchanges.open_exchange(url, deadline_s=1.0)
+  assert not check(s3, fault, lambda: stored_run.has_run(exchange))
   if fault in ("503", "403"):
-    check(s3, fault, lambda: workdir.check_releases(exchange))
+    check(s3, fault, lambda: exchanges.check_releases(exchange))
   if fault == "403":
-    check(s3, fault, lambda: workdir.check_exchange(exchange, live), "^PUT")
+    check(s3, fault, lambda: exchanges.check_exchange(exchange, live), "^PUT")
 
 
 @pytest.mark.parametrize("fault", FAULTS)

@@ -8,7 +8,7 @@ import pytest
 
 from ddiloco.checks.chaos import s3
 from ddiloco.config import ConfigError
-from ddiloco.live.run import workdir
+from ddiloco.live.run import exchanges
 from ddiloco.store import requests
 from ddiloco.store.exchange import TensorStoreExchange
 from ddiloco.store.interface import ExchangeError, ExchangeRefused
@@ -323,5 +323,5 @@ def test_prefixes_of_a_bucket_are_apart():
 )
 def test_bad_options_name_the_remedy_and_no_secret(options, message):
   with pytest.raises(ConfigError, match=f"--exchange: .*{message}") as caught:
-    workdir.open_exchange(f"s3://bucket/run?{options}")
+    exchanges.open_exchange(f"s3://bucket/run?{options}")
   assert "pw" not in str(caught.value) and "AKIA=" not in str(caught.value)

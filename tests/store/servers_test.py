@@ -10,7 +10,7 @@ import pytest
 
 from ddiloco.config import Config, ConfigError, LiveConfig
 from ddiloco.live import log
-from ddiloco.live.run import workdir
+from ddiloco.live.run import exchanges, resolving, workdir
 from ddiloco.report import workdir as workdir_lib
 from ddiloco.store import aws, settings
 from tests.store import stores
@@ -49,17 +49,17 @@ def place(monkeypatch):
 def write_config(folder, format):
   folder.mkdir(parents=True, exist_ok=True)
   config = Config().with_keys("stop", rounds=100)
-  workdir.settle_config(folder, config, started=False)
+  resolving.settle_config(folder, config, started=False)
   path = folder / "config.json"
   path.write_text(json.dumps(json.loads(path.read_text()) | {"format": format}))
 
 
 def test_s3_requests_go_to_the_server_of_the_variable(place, lines):
   url, endpoint = place
-  exchange = workdir.open_exchange(url)
+  exchange = exchanges.open_exchange(url)
   assert exchange.url == f"{url}?endpoint={endpoint}"
   exchange.put("k", b"v")
-  assert workdir.open_exchange(exchange.url).get("k").value == b"v"
+  assert exchanges.open_exchange(exchange.url).get("k").value == b"v"
   assert lines == [f"the S3 server is {endpoint}, from AWS_ENDPOINT_URL"]
 
 
@@ -78,9 +78,9 @@ def test_a_profile_gives_the_s3_server_and_its_credentials(
     monkeypatch.delenv(f"AWS_{name}")
   monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "config"))
   monkeypatch.setenv("AWS_PROFILE", "mine")
-  exchange = workdir.open_exchange(url)
+  exchange = exchanges.open_exchange(url)
   assert exchange.url == f"{url}?endpoint={endpoint}&region=auto"
-  workdir.check_exchange(exchange, LiveConfig())
+  exchanges.check_exchange(exchange, LiveConfig())
   source = f"endpoint_url of [services own] in {tmp_path}/config"
   assert lines == [f"the S3 server is {endpoint}, from {source}"]
 
@@ -88,8 +88,8 @@ def test_a_profile_gives_the_s3_server_and_its_credentials(
 def test_a_malformed_setting_is_refused(monkeypatch):
   monkeypatch.setenv("AWS_ENDPOINT_URL_S3", "127.0.0.1:9")
   with pytest.raises(ConfigError, match="another server.*AWS_ENDPOINT_URL_S3"):
-    workdir.open_exchange("s3://runs/first")
-  workdir.open_exchange(f"s3://runs/first?endpoint={NOWHERE}").close()
+    exchanges.open_exchange("s3://runs/first")
+  exchanges.open_exchange(f"s3://runs/first?endpoint={NOWHERE}").close()
 
 
 @pytest.mark.parametrize("options", ["", "region=eu-west-1"])
@@ -122,7 +122,7 @@ def test_the_workdir_of_every_earlier_release_is_recognized(tmp_path, format):
 def test_a_resume_keeps_the_mark_of_the_earlier_release(tmp_path):
   write_config(tmp_path, 14)
   longer = workdir_lib.read_config(tmp_path).with_keys("stop", rounds=12345)
-  workdir.settle_config(tmp_path, longer, started=True)
+  resolving.settle_config(tmp_path, longer, started=True)
   assert workdir_lib.read_config(tmp_path).stop.rounds == 12345
   assert workdir.exchange_url(tmp_path, "s3://runs/first") == ON_AMAZON
 

@@ -3,7 +3,7 @@
 import pytest
 
 from ddiloco.config import ConfigError, LiveConfig
-from ddiloco.live.run import workdir
+from ddiloco.live.run import exchanges
 from ddiloco.store import checking
 from ddiloco.store.exchange import TensorStoreExchange
 from ddiloco.store.interface import ExchangeRefused
@@ -60,14 +60,14 @@ def test_a_store_that_ignores_conditions_is_refused(monkeypatch):
   monkeypatch.setattr(TensorStoreExchange, "put_if_absent", overwrite)
   store = TensorStoreExchange("memory://ignores")
   with pytest.raises(ConfigError, match="not safe.*created again.*conditional"):
-    workdir.check_exchange(store, LiveConfig())
+    exchanges.check_exchange(store, LiveConfig())
   assert store.list("") == []
 
 
 def test_a_store_that_lists_late_gets_its_own_remedy(monkeypatch):
   monkeypatch.setattr(TensorStoreExchange, "list", lambda *_: [])
   with pytest.raises(ConfigError, match="shows changes late") as error:
-    workdir.check_exchange(TensorStoreExchange("memory://late"), LiveConfig())
+    exchanges.check_exchange(TensorStoreExchange("memory://late"), LiveConfig())
   assert "conditional" not in str(error.value)
 
 
@@ -86,6 +86,6 @@ def test_a_file_system_without_locks_names_what_to_try(
 
   monkeypatch.setattr(checking, "fault_of", fault_of)
   with pytest.raises(ConfigError, match=f"cannot be locked.*{remedy}"):
-    workdir.check_exchange(
-      workdir.open_exchange(str(tmp_path)), LiveConfig(file_locking=locking)
+    exchanges.check_exchange(
+      exchanges.open_exchange(str(tmp_path)), LiveConfig(file_locking=locking)
     )

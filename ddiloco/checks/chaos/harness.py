@@ -19,7 +19,7 @@ from ddiloco.checks.replay.history import History
 from ddiloco.cluster.supervisor import Supervisor
 from ddiloco.config import Config, ConfigError, StopConfig, seconds_to_ns
 from ddiloco.config.types import SECOND_NS, Exit, Status
-from ddiloco.live.run import restore
+from ddiloco.live.run import resolving, restore, stored_run
 from ddiloco.live.run import workdir as workdir_lib
 from ddiloco.protocol.learner_types import Encode, StepDone
 from ddiloco.report import accounting, summary
@@ -99,14 +99,14 @@ def run(
   config = endless(config)
   with workdir_lib.lock(workdir), contextlib.ExitStack() as stack:
     local = open_at(str(workdir / "exchange"))
-    if workdir_lib.has_run(local):
+    if stored_run.has_run(local):
       raise ConfigError(
         f"--workdir={workdir} holds a run already, and a chaos test starts a "
         "new one. Choose another directory."
       )
     workdir_lib.claim(workdir, local)
     url, direct, proxy = stack.enter_context(store_of(plan.store, workdir))
-    config = workdir_lib.settle_config(workdir, config, started=False)
+    config = resolving.settle_config(workdir, config, started=False)
     arguments = (f"--workdir={workdir}", *flags_of(open_at(url)))
     session = Supervisor(
       # What it shows knows of no end: that is chaos's affair.
@@ -129,7 +129,7 @@ def run(
     status = session.run(runner, stop_s=_END_S)
     runner.note_ends()
     stack.close()
-    if session.exit is Exit.USER_ERROR or not workdir_lib.has_run(local):
+    if session.exit is Exit.USER_ERROR or not stored_run.has_run(local):
       return session.exit
     result = verdict(plan, runner, status, local, prepare)
     with contextlib.suppress(report_run.NoRun):

@@ -36,6 +36,7 @@ from ddiloco.checks.rehearsal.report import CompileTime
 from ddiloco.checks.rehearsal.scale import Scale, Weigher
 from ddiloco.checks.s3_server import Bucket, ScaledLink
 from ddiloco.config import Config, learner_value
+from ddiloco.live.run import resolving
 from ddiloco.live.run import workdir as workdir_lib
 from ddiloco.protocol import keys, messages, wire
 from ddiloco.protocol.messages import Commit, FragmentState, Lease
@@ -242,7 +243,7 @@ class Stage:
 
   def use_config(self, config: Config) -> None:
     """Sets the config of the processes that are started from now on."""
-    self.config = workdir_lib.settle_config(self._folder, config, started=False)
+    self.config = resolving.settle_config(self._folder, config, started=False)
 
   def kill_all(self) -> None:
     """Kills every process that is left, and waits for it."""

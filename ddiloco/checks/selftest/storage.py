@@ -27,11 +27,8 @@ from ddiloco.config import Config, ConfigError, seconds_to_ns
 from ddiloco.config.types import SECOND_NS
 from ddiloco.engine.sizes import BYTES_PER_GIGABIT, Sizes, tree_bytes
 from ddiloco.live.checkpoint import Checkpoints, checksums
-from ddiloco.live.run.workdir import (
-  checkpoints_of,
-  open_exchange,
-  store_options,
-)
+from ddiloco.live.run.exchanges import open_exchange, store_options
+from ddiloco.live.run.workdir import checkpoints_of
 from ddiloco.protocol import keys, throttle
 from ddiloco.protocol.messages import Timing
 from ddiloco.protocol.rules import rules_without_run

@@ -95,8 +95,8 @@ from ddiloco.config.types import Exit
 from ddiloco.engine import steering
 from ddiloco.engine.ports import run_calls
 from ddiloco.engine.records import read_record
+from ddiloco.live.run import exchanges
 from ddiloco.live.run import progress as progress_lib
-from ddiloco.live.run import workdir as workdir_lib
 from ddiloco.live.run.monitor import Monitor
 from ddiloco.protocol import keys, numbering
 from ddiloco.protocol.guard import conduct
@@ -351,8 +351,8 @@ class Head:
       record = msgspec.json.decode(self._file.read_bytes(), type=KeeperRecord)
     config = host.config
     self._keeper = Keeper(host.deployment, code_digest, config.quorum, record)
-    key = workdir_lib.read_key(host.key_file) if host.key_file else None
-    exchange = workdir_lib.open_exchange(host.deployment.exchange, key)
+    key = exchanges.read_key(host.key_file) if host.key_file else None
+    exchange = exchanges.open_exchange(host.deployment.exchange, key)
     self._exchange = exchange
     self._monitor = Monitor(exchange, config)
     self._genesis: Genesis | None = None

@@ -38,7 +38,7 @@ from ddiloco.cluster.gcloud.slices import States
 from ddiloco.config import Config, ConfigError
 from ddiloco.engine import steering
 from ddiloco.engine.ports import Call, drive
-from ddiloco.live.run import workdir as workdir_lib
+from ddiloco.live.run import stored_run
 from ddiloco.report import folders
 from ddiloco.report.formats import columns
 from ddiloco.report.wording import printable
@@ -534,8 +534,8 @@ def check_changes(exchange: SealedExchange, config: Config) -> list[str]:
 
   Raises `ConfigError` if the syncer could not request the config's changes.
   """
-  newest = workdir_lib.read_newest(exchange, config)
-  first, _ = workdir_lib.read_start(exchange)
+  newest = stored_run.read_newest(exchange, config)
+  first, _ = stored_run.read_start(exchange)
   if newest is None or first.genesis is None:
     return []
 

@@ -17,7 +17,7 @@ from ddiloco.engine.actor import _WAITING_FOR_RUN, no_run
 from ddiloco.engine.data import claims
 from ddiloco.engine.ports import run_calls
 from ddiloco.live.log import logger
-from ddiloco.live.run import workdir
+from ddiloco.live.run import stored_run
 from ddiloco.live.run.monitor import Monitor
 from ddiloco.protocol import keys, messages
 from ddiloco.protocol.messages import Member
@@ -32,7 +32,7 @@ def _has_run(exchange: SealedExchange, deadline_s: float) -> bool:
   """Whether there is a run; until the deadline, an outage is waited out."""
   while True:
     try:
-      return workdir.has_run(exchange)
+      return stored_run.has_run(exchange)
     except ConfigError as error:
       if not errors.is_outage(error) or time.monotonic() > deadline_s:
         raise
@@ -55,7 +55,7 @@ def claim(config: Config, exchange: SealedExchange) -> Member:
     if time.monotonic() > deadline_s:
       raise no_run(config.live, exchange.url)
     time.sleep(_LOOK_EVERY_S)
-  first, started_with = workdir.read_start(exchange)
+  first, started_with = stored_run.read_start(exchange)
   config_lib.check_resumable(started_with, config)
   who = make_nonce(), socket.gethostname(), os.getpid()
   count, refusal = config.learners.count, None

@@ -35,12 +35,8 @@ from ddiloco.engine.restoring import Cut
 from ddiloco.engine.syncer import fallback
 from ddiloco.live.log import logger
 from ddiloco.live.run import consent
-from ddiloco.live.run.workdir import (
-  config_of_run,
-  exchange_url,
-  read_newest,
-  read_start,
-)
+from ddiloco.live.run.stored_run import config_of_run, read_newest, read_start
+from ddiloco.live.run.workdir import exchange_url
 from ddiloco.protocol import course, keys, messages
 from ddiloco.protocol import numbering as numbering_lib
 from ddiloco.protocol.messages import Commit, Course, FragmentState

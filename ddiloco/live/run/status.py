@@ -12,7 +12,7 @@ from ddiloco.engine.records import read_record
 from ddiloco.live.run import health
 from ddiloco.live.run.health import Problem
 from ddiloco.live.run.monitor import RUNNING, STARTING, Monitor, Speed
-from ddiloco.live.run.workdir import read_start
+from ddiloco.live.run.stored_run import read_start
 from ddiloco.protocol import course, keys, pace, timing
 from ddiloco.protocol.guard.conduct import LOSS_UNIT, NORM_UNIT, is_known
 from ddiloco.protocol.messages import Conduct, Lease, Member

@@ -34,8 +34,7 @@ from ddiloco.config.steerable import Value, Values
 from ddiloco.engine import records, startup, steering
 from ddiloco.engine.data import record
 from ddiloco.engine.ports import run_calls
-from ddiloco.live.run import consent
-from ddiloco.live.run import workdir as workdir_lib
+from ddiloco.live.run import consent, stored_run
 from ddiloco.protocol import course, numbering, timing
 from ddiloco.protocol.guard import conduct, findings
 from ddiloco.protocol.messages import Change, Health
@@ -88,11 +87,11 @@ class Helm:
   def __init__(self, exchange: SealedExchange, workdir: pathlib.Path) -> None:
     """Finds the run's newest commit; `ConfigError` if there is no run."""
     self._exchange, self._workdir = exchange, workdir
-    self._config = workdir_lib.config_of_run(workdir, exchange)
+    self._config = stored_run.config_of_run(workdir, exchange)
     self._schedule = make_schedule(self._config.sync)
     self._newest = run_calls(startup.find_newest(self._schedule), exchange)
     if self._newest is None:
-      workdir_lib.read_start(exchange)  # says that there is none
+      stored_run.read_start(exchange)  # says that there is none
 
   @property
   def round(self) -> int:

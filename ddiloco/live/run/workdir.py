@@ -1,4 +1,4 @@
-"""Finds and checks a run's workdir, its exchange and its key."""
+"""Claims a workdir for a run, and finds that run's exchange and checkpoints."""
 
 import contextlib
 import fcntl
@@ -6,42 +6,25 @@ import json
 import os
 import pathlib
 import stat
-import uuid
 from collections.abc import Iterable
 from importlib.util import find_spec
 from typing import IO, Any
 
-import ddiloco
-from ddiloco import config as config_lib
 from ddiloco.config import (
-  Config,
   ConfigError,
   LiveConfig,
-  derived,
-  migrate,
-  recipe,
-  steerable,
 )
 from ddiloco.config import values as values_lib
-from ddiloco.config.types import WIRE_FORMAT
-from ddiloco.engine import objects, steering
-from ddiloco.engine.data import epochs
-from ddiloco.engine.ports import run_calls
 from ddiloco.engine.records import read_record
-from ddiloco.live.run import releases
-from ddiloco.live.run.monitor import Monitor
-from ddiloco.protocol import course, keys, messages, numbering
+from ddiloco.live.run.stored_run import has_run
+from ddiloco.protocol import keys
 from ddiloco.protocol.messages import Commit
 from ddiloco.report import folders
-from ddiloco.report.run import read_first
-from ddiloco.report.workdir import EVALUATIONS, RESOLVED, read_config
-from ddiloco.store import aws, checking, settings, stores
-from ddiloco.store.errors import cannot_lock
+from ddiloco.report.workdir import EVALUATIONS, RESOLVED
+from ddiloco.store import aws, settings, stores
 from ddiloco.store.exchange import TensorStoreExchange
 from ddiloco.store.interface import ExchangeError
 from ddiloco.store.sealing import (
-  KEY_BYTES_MAX,
-  KEY_BYTES_MIN,
   RunKey,
   SealedExchange,
 )
@@ -231,157 +214,6 @@ def checkpoints_of(
   return epath.Path(where) / name
 
 
-def read_key(path: str) -> RunKey:
-  """The run key in a file; `ConfigError` unless it is one, and a secret."""
-  where = pathlib.Path(path).absolute()
-  make = f"Make one: head -c 32 /dev/urandom > {path}; chmod 600 {path}"
-  try:
-    mode = where.stat().st_mode
-    if not stat.S_ISREG(mode):  # a pipe would keep whoever opens it waiting
-      raise ConfigError(f"--run_key_file={path} is not a file. {make}.")
-    if mode & (stat.S_IRWXG | stat.S_IRWXO):
-      raise ConfigError(
-        f"--run_key_file={path} is open to others (mode "
-        f"{stat.S_IMODE(mode):o}). Run chmod 600 {path}. If others may have "
-        "read it, make a new key."
-      )
-    with where.open("rb") as file:
-      secret = file.read(KEY_BYTES_MAX + 1)
-  except OSError as error:
-    raise ConfigError(
-      f"--run_key_file={path} cannot be read: {error.strerror}. {make}."
-    ) from error
-  if not KEY_BYTES_MIN <= len(secret) <= KEY_BYTES_MAX:
-    more = " or more" if len(secret) > KEY_BYTES_MAX else ""
-    raise ConfigError(
-      f"--run_key_file={path} holds {len(secret)} bytes{more}; a key has "
-      f"{KEY_BYTES_MIN} to {KEY_BYTES_MAX}. {make}."
-    )
-  return RunKey(secret, str(where))
-
-
-def open_exchange(
-  url: str, key: RunKey | None = None, **options: Any
-) -> SealedExchange:
-  """Opens an exchange, as a run with that key; `ConfigError` if it is none.
-
-  Its `url` also names a configured S3 server, so that other machines find it.
-  """
-  if url.startswith("memory:"):
-    raise ConfigError(
-      f"--exchange={url} exists inside one process only, and a run has "
-      "several: use a directory, file://, gs:// or s3://."
-    )
-  try:
-    pinned = aws.pin_server(url)
-    values_lib.refuse_secrets(url, "it")
-    store = TensorStoreExchange(pinned, **options)
-  except ValueError as error:
-    raise ConfigError(f"--exchange: {error}") from error
-  settings.report_store(url)
-  return releases.GuardedExchange(store, key, store.url)
-
-
-def store_options(live: LiveConfig, *, near: bool = False) -> dict[str, Any]:
-  """The options with which a run's processes open the exchange.
-
-  One that is `near` the store, as a syncer is, has a fast link. Its background
-  transfers may use more of it.
-  """
-  return {
-    "deadline_s": live.store_deadline_s,
-    "file_locking": live.file_locking,
-    "file_sync": live.file_sync,
-    "part_bytes": live.part_bytes,
-    "threshold_bytes": 2 * live.part_bytes,
-    "in_flight_bytes": (64 if near else 32) * live.part_bytes,
-    "background_bytes": (32 if near else 8) * live.part_bytes,
-  }
-
-
-def check_releases(exchange: SealedExchange) -> None:
-  """Raises `ConfigError` if another release is training in this exchange.
-
-  It is a `NewerFormat` if that release is newer. The first write to an exchange
-  from `open_exchange` makes the same check.
-  """
-  try:
-    if isinstance(exchange, releases.GuardedExchange):
-      exchange.check_peers()
-    else:
-      releases.check_peers(exchange)
-  except ExchangeError as error:
-    raise ConfigError(f"--exchange cannot be used: {error}") from error
-
-
-def check_vacant(exchange: SealedExchange) -> None:
-  """Raises `ConfigError` if a new run would delete files of the user's.
-
-  A syncer removes whatever it does not need from two folders.
-  """
-  found = [x for x in exchange.list(keys.STATES) if not keys.state_parts(x)]
-  found += [
-    x for x in exchange.list(keys.ANSWERS) if keys.answer_round(x) is None
-  ]
-  if found:
-    raise ConfigError(
-      f"the exchange {exchange.url} holds {found[0]}, which ddiloco did not "
-      "write and a run would delete. Name an empty folder or a new prefix."
-    )
-
-
-def check_exchange(exchange: SealedExchange, live: LiveConfig) -> None:
-  """Refuses a store that a run would not be safe in, before there is one.
-
-  Raises `ConfigError` with what it did wrong and what to try.
-  """
-  url = exchange.url
-  if directory := stores.parse(url, "os", "none").directory:
-    settings.refuse_unsafe(directory, live.file_locking)
-  check_releases(exchange)
-  if exchange.get(keys.commit(0)) is not None:
-    return
-  check_vacant(exchange)
-  one, other = (
-    TensorStoreExchange(url, **store_options(live)) for _ in range(2)
-  )
-  try:
-    fault = checking.fault_of(one, other)
-  except ExchangeError as error:
-    if cannot_lock(str(error)):
-      fault = f"files there cannot be locked ({error})"
-    else:
-      raise ConfigError(f"--exchange cannot be used: {error}") from error
-  finally:
-    one.close()
-    other.close()
-  if not fault:
-    return
-  if fault in checking._LATE:
-    remedy = (
-      "The store shows changes late, so the syncer would miss updates. Use one "
-      "with strongly consistent listings. On a network file system, turn its "
-      "cache of directories off"
-    )
-  elif "://" in url and not url.startswith("file:"):
-    remedy = (
-      "Its server does not support conditional writes, without which two "
-      "syncers could commit the same round. Use a store that does"
-    )
-  elif live.file_locking == "os":
-    remedy = (
-      "Locks do not work on this file system, and without them two syncers "
-      "could commit the same round. Try --config.live.file_locking=lockfile, "
-      "or a directory on another file system"
-    )
-  else:
-    remedy = (
-      "Lock files do not work on this file system either: use a directory on "
-      "another one, or a bucket"
-    )
-  raise ConfigError(f"--exchange={url} is not safe: {fault}. {remedy}.")
-
-
 def lock(workdir: pathlib.Path) -> IO[str]:
   """Locks the workdir until this process ends, in whatever way."""
   file = open(workdir / _LOCK, "a+")
@@ -394,188 +226,3 @@ def lock(workdir: pathlib.Path) -> IO[str]:
       "another --workdir."
     ) from error
   return file
-
-
-def has_run(exchange: SealedExchange) -> bool:
-  """Whether a run was started here.
-
-  Raises `ConfigError` if one cannot even look, or nobody can go on with it.
-  """
-  try:
-    item = exchange.get(keys.commit(0))
-    # A restore that was cut short has left commits, but no syncer's lease.
-    if item is None and exchange.get(keys.lease(0)) is not None:
-      explain = objects.explain_lost_start(exchange.url)
-      if why := run_calls(explain, exchange):
-        raise ConfigError(why)
-  except ExchangeError as error:
-    raise ConfigError(f"--exchange cannot be read: {error}") from error
-  if item is None:
-    return False
-  first = read_record(Commit, item)  # Whoever starts names any damage.
-  if first and first.genesis and not first.genesis.has_arrays:
-    raise ConfigError(
-      "the run in this exchange was simulated without arrays "
-      "(--compute=none), so it cannot be resumed. Choose another --workdir; "
-      "the same command without that flag trains through the same events."
-    )
-  return True
-
-
-def read_start(exchange: SealedExchange) -> tuple[Commit, Config]:
-  """A run's first commit, and the config it was started with; `ConfigError`."""
-  first = read_first(exchange, exchange.url)
-  return first, migrate.parse_stored(first.genesis.config)
-
-
-def config_of_run(workdir: pathlib.Path, exchange: SealedExchange) -> Config:
-  """The config that a run has now: in the workdir, or the one of its start.
-
-  It has the values of the last resume, but not those of `ddiloco steer`.
-  """
-  if (workdir / RESOLVED).exists():
-    return read_config(workdir)
-  return launched_config(exchange)
-
-
-def launched_config(exchange: SealedExchange) -> Config:
-  """The config of a run's start, with the schedules of its last resume."""
-  first, config = read_start(exchange)
-  changes = course.of(read_newest(exchange, config) or first).changes
-  launched = course.launched(first.genesis, changes)
-  return steerable.with_values(config, launched)
-
-
-def read_newest(exchange: SealedExchange, config: Config) -> Commit | None:
-  """The newest commit that can be read."""
-  monitor = Monitor(exchange, config)
-  monitor.poll()
-  return monitor.view.commit
-
-
-def _request_changes(exchange: SealedExchange, config: Config) -> list[str]:
-  """Requests what a config changes about a run, before its learners start.
-
-  While a syncer holds the lease, this is left to the syncer that gets it next:
-  a command that is started by mistake must not steer a running run. Returns
-  sentences about the config's values that steering overrides.
-  """
-  lease = read_record(messages.Lease, exchange.get(keys.lease(0)))
-  if (lease and lease.pid) or (newest := read_newest(exchange, config)) is None:
-    return []
-  first, started = read_start(exchange)
-  config_lib.check_resumable(started, config)
-  job = steering.resume(config, first.genesis, newest, uuid.uuid4().hex)
-  return steering.overridden(config, run_calls(job, exchange))
-
-
-def if_over(exchange: SealedExchange, config: Config) -> str:
-  """Says that the run is over by this config, and how to go on; else ""."""
-  if (newest := read_newest(exchange, config)) is None:
-    return ""  # whoever starts names the damage
-  genesis = read_first(exchange, exchange.url).genesis
-  if genesis is None:  # It records no settings, so the config's hold.
-    text = json.dumps(config.to_dict())
-    genesis = messages.Genesis(text, config.digest, messages.NO_LAYOUT, "")
-  where = config, genesis, newest
-  if not run_calls(steering.is_over(*where), exchange):
-    return ""
-  steered = run_calls(steering.resumed_config(*where), exchange)
-  return _how_to_go_on(config, steered, newest)
-
-
-def _how_to_go_on(given: Config, config: Config, newest: Commit) -> str:
-  """Advice for a finished run; `config` is the `given` one after steering."""
-  t, tokens, inner = numbering.get_round(newest), newest.tokens, config.inner
-  later = []
-  if 0 < config.stop.rounds <= t:
-    later.append(f"stop.rounds={2 * t}")
-  if 0 < config.stop.tokens <= tokens:
-    later.append(f"stop.tokens={2 * tokens}")
-  if (given.stop, given.inner) == (config.stop, inner):
-    if config.stop.epochs and config.stop.epoch_tokens:
-      later = [f"stop.epochs={2 * tokens / config.stop.epoch_tokens:.2g}"]
-    how, flag = (
-      "start it with its --config and a higher limit, such as",
-      "--config.",
-    )
-  else:  # a config that is unchanged does not undo steering
-    how, flag = "start it again after ddiloco steer", ""
-  advice = (
-    f"This run is over: it is at round {t:,} and {tokens:,} tokens. To "
-    f"continue, {how} {' '.join(flag + word for word in later)}."
-  )
-  end = 2 * (tokens if inner.clock == "tokens" else t)
-  falls = inner.schedule in ("cosine", "wsd") and inner.decay < end
-  follows = "inner.decay" in recipe.list_following(config)
-  if falls and not follows and config.program == Config().program:
-    advice += (
-      " Its learning rate reaches its final value at inner.decay = "
-      f"{inner.decay:,}; add {flag}inner.decay={end} to extend the schedule."
-    )
-  return advice
-
-
-def cores() -> int:
-  """How many of this machine's cores this process may use."""
-  return os.process_cpu_count() or 1
-
-
-def deal_cores(config: Config, learners: int = 0) -> Config:
-  """The config with the threads of so many learners here; by default, all."""
-  each = cores() // (learners or config.learners.count)
-  return config_lib.with_threads(config, max(each, 1))
-
-
-def settle_config(
-  workdir: pathlib.Path, config: Config, *, started: bool
-) -> Config:
-  """Writes the resolved config, with a number of threads, and returns it.
-
-  A run that never `started` binds nobody: its config had an error, perhaps.
-  Raises `ConfigError` if the workdir holds a run that this config does not
-  continue, or a config.json of the user; nothing is written then.
-  """
-  if not started:
-    folders.refuse_foreign(workdir, [RESOLVED])
-    config = epochs.count(config, workdir, quiet=True)
-  config = _with_threads(workdir, config, started)
-  path = workdir / RESOLVED
-  stored = {
-    "config": config.to_dict(),
-    "sha256": config.digest,
-    "format": WIRE_FORMAT,
-    "version": ddiloco.__version__,
-  }
-  if started and path.exists():
-    if read_config(workdir) == config:
-      return config
-    # `_stays_on_amazon` needs the format in which the run began.
-    stored["format"] = json.loads(path.read_text()).get("format", 0)
-  folders.write_atomically(path, f"{json.dumps(stored, indent=2)}\n".encode())
-  return config
-
-
-def resolve_config(
-  workdir: pathlib.Path, config: Config, *, started: bool, learners: int = 0
-) -> Config:
-  """The config for `settle_config`. It may fill the cache.
-
-  So many `learners` share this machine's cores; by default, all do.
-  """
-  if not started:
-    epochs.announce(config, workdir)
-    config = epochs.count(config, workdir)
-  return _with_threads(workdir, config, started, learners)
-
-
-def _with_threads(
-  workdir: pathlib.Path, config: Config, started: bool, learners: int = 0
-) -> Config:
-  """Also checks that the config continues the workdir's run."""
-  if started and (workdir / RESOLVED).exists():
-    old = read_config(workdir)
-    config = derived.adopt_progress(config, old.sync.keep_progress)
-    config_lib.check_resumable(old, config)
-    config = config_lib.with_threads(config, old.learners.threads)
-  return deal_cores(config, learners)

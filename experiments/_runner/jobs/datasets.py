@@ -14,6 +14,7 @@ from collections.abc import Mapping
 
 from ddiloco.config import Config
 from ddiloco.config.schema import flatten
+from ddiloco.live.run import exchanges
 from ddiloco.live.run import workdir as run_workdir
 from ddiloco.report import workdir as workdir_lib
 
@@ -50,7 +51,7 @@ def identify(workdir: pathlib.Path) -> dict[str, str]:
   from ddiloco.engine.data import record
 
   url = run_workdir.exchange_url(workdir, "")
-  with contextlib.closing(run_workdir.open_exchange(url)) as exchange:
+  with contextlib.closing(exchanges.open_exchange(url)) as exchange:
     first = record.first_commit(exchange)
     records = first and record.Records(exchange, first.run_id).read()
   if not records or records[0].custom:

@@ -21,7 +21,7 @@ from typing import NamedTuple
 from ddiloco import _shipped
 from ddiloco.cluster import devices as devices_lib
 from ddiloco.config.types import Exit
-from ddiloco.live.run.workdir import cores
+from ddiloco.live.run.resolving import cores
 
 from .. import inputs
 from . import job, outputs

@@ -11,6 +11,7 @@ import pathlib
 
 from ddiloco.engine import startup
 from ddiloco.engine.ports import run_calls
+from ddiloco.live.run import exchanges, stored_run
 from ddiloco.live.run import workdir as workdir_lib
 from ddiloco.protocol import keys
 from ddiloco.protocol.schedule import make_schedule
@@ -19,8 +20,8 @@ from ddiloco.protocol.schedule import make_schedule
 def prune(workdir: pathlib.Path) -> None:
   """Keeps only a finished run's last version, if that is stored in full."""
   url = workdir_lib.exchange_url(workdir, "")
-  with contextlib.closing(workdir_lib.open_exchange(url)) as store:
-    _, config = workdir_lib.read_start(store)
+  with contextlib.closing(exchanges.open_exchange(url)) as store:
+    _, config = stored_run.read_start(store)
     newest = run_calls(startup.find_newest(make_schedule(config.sync)), store)
     needed = {
       name(ref.version, p, ref.epoch)

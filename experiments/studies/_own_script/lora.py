@@ -8,7 +8,7 @@ import re
 import subprocess
 
 from ddiloco import _shipped
-from ddiloco.live.run.workdir import cores
+from ddiloco.live.run.resolving import cores
 
 _EXAMPLE = "experiments.own_loop.lora_trainer"
 _REFERENCE = "experiments.studies._own_script.lora_reference"

@@ -28,7 +28,7 @@ from ddiloco.config import Config, ConfigError, faults, from_dict
 from ddiloco.engine import loading
 from ddiloco.engine.syncer.arrays import SyncerArrays
 from ddiloco.engine.syncer.merging import FragmentRound
-from ddiloco.live.run import workdir as workdir_lib
+from ddiloco.live.run import exchanges
 from ddiloco.protocol import numbering
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.sim import train
@@ -108,7 +108,7 @@ class Engine:
       self.outer_states[t, p] = fragment.outer
       return fragment
 
-    store = workdir_lib.open_exchange(str(folder / "exchange"))
+    store = exchanges.open_exchange(str(folder / "exchange"))
     with pytest.MonkeyPatch.context() as patch, contextlib.closing(store):
       patch.setattr(SyncerArrays, "merge", record)
       if lossless:

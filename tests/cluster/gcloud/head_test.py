@@ -31,7 +31,7 @@ def test_the_keeper_records_the_progress_line(cloud, tmp_path, monkeypatch):
   config = make_config(stop={"rounds": 100})
   world = worlds.begin(config)
   store = types.SimpleNamespace()
-  monkeypatch.setattr(keeper.workdir_lib, "open_exchange", lambda *_: store)
+  monkeypatch.setattr(keeper.exchanges, "open_exchange", lambda *_: store)
   deployment = Deployment("launch", "mine", cloud.exchange, "", (), (), "")
   host = types.SimpleNamespace(
     root=tmp_path,

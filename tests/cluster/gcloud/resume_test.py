@@ -6,7 +6,7 @@ import pytest
 
 from ddiloco.cluster.gcloud import launcher
 from ddiloco.config.types import Exit
-from ddiloco.live.run import workdir as workdir_lib
+from ddiloco.live.run import exchanges
 from ddiloco.protocol import keys
 from tests.engine.steering import worlds
 from tests.launch.commands import done, launch
@@ -33,7 +33,7 @@ def test_the_check_writes_nothing_and_the_syncer_makes_the_request():
 
 
 def opened(url):
-  return contextlib.closing(workdir_lib.open_exchange(str(url)))
+  return contextlib.closing(exchanges.open_exchange(str(url)))
 
 
 def first_request(url):

@@ -17,7 +17,7 @@ from ddiloco.cluster.gcloud import placement
 from ddiloco.cluster.gcloud.launcher import Launch
 from ddiloco.config import from_dict
 from ddiloco.config.types import Exit
-from ddiloco.live.run import workdir as workdir_lib
+from ddiloco.live.run import exchanges
 from ddiloco.live.run.monitor import Monitor
 from tests.cluster.gcloud import standin
 from tests.launch.commands import assert_user_error, done, launch
@@ -375,8 +375,8 @@ def test_from_nothing_to_a_run_and_back_to_nothing(cloud, key, tmp_path):
   with tarfile.open(fileobj=io.BytesIO(code)) as archive:
     assert "user/run.key" not in archive.getnames()
     stored = json.load(archive.extractfile("workdir/config.json"))
-  run_key = workdir_lib.read_key(str(key))
-  exchange = workdir_lib.open_exchange(cloud.exchange, run_key)
+  run_key = exchanges.read_key(str(key))
+  exchange = exchanges.open_exchange(cloud.exchange, run_key)
   monitor = Monitor(exchange, from_dict(stored["config"]))
 
   def is_training():

@@ -6,9 +6,9 @@ import numpy as np
 from ddiloco.engine.interfaces import Held
 from ddiloco.engine.syncer.arrays import SyncerArrays
 from ddiloco.loop import place
-from ddiloco.loop.leaves import Tree
 from ddiloco.loop.program import OwnCompute
 from ddiloco.loop.ties import Ties
+from ddiloco.loop.trees import Tree
 from ddiloco.protocol.learner_types import ApplyFragments, Encode, Settle
 from ddiloco.protocol.messages import Contribution, FragmentState
 from tests.algo.arrays import draw

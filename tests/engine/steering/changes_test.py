@@ -10,7 +10,7 @@ from ddiloco.config import ConfigError, steerable
 from ddiloco.engine import steering
 from ddiloco.engine.compute import JaxCompute
 from ddiloco.engine.ports import drive
-from ddiloco.live.run import restore, steer, workdir
+from ddiloco.live.run import restore, steer, stored_run
 from ddiloco.protocol import course, keys, messages
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import ChangeRequest, Contribution, Counted
@@ -142,9 +142,11 @@ def resumed(store, config):
 
 def test_resuming_changes_what_the_config_changes_and_keeps_the_rest(finished):
   config, store = finished
-  assert "after ddiloco steer stop.rounds=60" in workdir.if_over(store, config)
+  assert "after ddiloco steer stop.rounds=60" in stored_run.if_over(
+    store, config
+  )
   longer = built_in(stop={"rounds": 50}, outer={"learning_rate": 0.4})
-  assert not workdir.if_over(store, longer)
+  assert not stored_run.if_over(store, longer)
   world = resumed(store, longer)
   assert world.committed == 50
   _, change = worlds.changes(world)
@@ -167,7 +169,7 @@ def test_a_finished_run_goes_on_once_its_budget_is_steered(finished):
   helm = steer.Helm(store, worlds.NO_WORKDIR)
   change = helm.request({"stop.rounds": 45, RATE: 0.25})
   assert helm.is_over() and helm.follow(change, 60.0).round == 0
-  assert not workdir.if_over(store, config)
+  assert not stored_run.if_over(store, config)
   world = resumed(store, config)
   assert world.committed == 45
   for life in worlds.learners(world):  # from the first step

@@ -3,7 +3,7 @@
 import pytest
 
 from ddiloco.cluster.finishing import BeforeResume
-from ddiloco.live.run import steer, workdir
+from ddiloco.live.run import resolving, steer, stored_run
 from ddiloco.protocol import keys, messages
 from tests.engine.steering import worlds
 from tests.sim.small import make_config
@@ -15,14 +15,14 @@ def test_its_request_is_withdrawn_unless_others_may_know_it(
 ):
   world = worlds.begin(make_config(stop={"rounds": 9}))
   store = worlds.finish(world)
-  workdir.settle_config(tmp_path, world.config, started=False)
+  resolving.settle_config(tmp_path, world.config, started=False)
   objects, path = dict(store.objects), tmp_path / "config.json"
   stored = path.read_bytes()
 
   longer = make_config(stop={"rounds": 30})
   before = BeforeResume(store, longer, tmp_path)
-  workdir._request_changes(store, longer)
-  workdir.settle_config(tmp_path, longer, started=True)
+  stored_run.request_changes(store, longer)
+  resolving.settle_config(tmp_path, longer, started=True)
   assert store.list("steer/") and path.read_bytes() != stored
 
   if meanwhile == "steer":

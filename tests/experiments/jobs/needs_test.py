@@ -104,7 +104,7 @@ def test_repeats_and_disk_space_are_announced_as_they_turn_out(tmp_path):
 def test_a_study_that_will_fill_its_disk_is_warned(tmp_path):
   keys = {"model.preset": "dense_tiny", "model.hidden": 1 << 36}
   of = study.Study("", {"arm": {"a": keys}}, [], config="quickstart")
-  orders = [study._order(x) for x in study.runs(of, of.tokens, 2)]
+  orders = [study.make_order(x) for x in study.runs(of, of.tokens, 2)]
   text = disk.describe(orders, tmp_path, is_moved=False)
   assert text.startswith("warning: ") and "or a bucket as --output" in text
 

@@ -15,7 +15,7 @@ def order(name, *budgets):
   flags = [
     ("--config=quickstart", f"--config.stop.tokens={x}") for x in budgets
   ]
-  return study._order(study.Run({"a": name}, 0, *flags))
+  return study.make_order(study.Run({"a": name}, 0, *flags))
 
 
 def test_the_estimate_counts_tokens_and_jobs():

@@ -20,7 +20,7 @@ shipping.INPUT_BYTES_MAX = int(sys.argv[1])
 sys.path.append("idea")
 run = study.Run({"a": "b"}, 0, tuple(sys.argv[2:]))
 out, node = pathlib.Path("out"), pathlib.Path("../node").resolve()
-shipment, paths = shipping.describe(study._order(run), out, out / run.name)
+shipment, paths = shipping.describe(study.make_order(run), out, out / run.name)
 for path in paths:
   shipping.unpack(shipping.pack(path), node)
 sys.stdout.buffer.write(msgspec.json.encode(shipment))
@@ -118,7 +118,7 @@ out = pathlib.Path("out").absolute()
 for name, word, rate in ("a", "one", 1), ("b", "one", 2), ("c", "two", 3):
   pathlib.Path("word").write_text(word)
   run = study.Run({"x": name}, 0, (*flags, f"--config.inner.b1=0.{rate}"))
-  job.make(study._order(run), out, out / "runs" / name, lambda pace: None)
+  job.make(study.make_order(run), out, out / "runs" / name, lambda pace: None)
   read = outputs.read(out / "runs" / name / "study.json")["datasets"]
   print(datasets.find_conflict(out, read))
 """

@@ -20,9 +20,9 @@ from ddiloco.engine import loading
 from ddiloco.engine.arrays import placing
 from ddiloco.engine.learner import payloads
 from ddiloco.engine.learner.arrays import LearnerArrays
-from ddiloco.loop.leaves import Tree
 from ddiloco.loop.program import OwnCompute
 from ddiloco.loop.ties import Ties
+from ddiloco.loop.trees import Tree
 from ddiloco.protocol.learner_types import ApplyFragments, Encode, Settle, Step
 from ddiloco.protocol.messages import Contribution
 from tests.engine.regression import free_config

@@ -3,7 +3,7 @@
 import pytest
 
 from ddiloco.checks.replay import history
-from ddiloco.live.run.workdir import open_exchange
+from ddiloco.live.run.exchanges import open_exchange
 from ddiloco.protocol import data_order
 from ddiloco.protocol.learner_types import Step
 from tests.launch.commands import done, replayed

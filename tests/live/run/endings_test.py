@@ -12,6 +12,7 @@ import pytest
 from ddiloco.config.types import Exit
 from ddiloco.live import eval_queue
 from ddiloco.live.evaluator import run_evaluator
+from ddiloco.live.run import exchanges, resolving
 from ddiloco.live.run import workdir as workdir_lib
 from ddiloco.live.setup import open_setup
 from ddiloco.protocol import keys
@@ -33,7 +34,7 @@ def config_until(rounds):
 
 
 def store_of(workdir):
-  return workdir_lib.open_exchange(workdir_lib.exchange_url(workdir, ""))
+  return exchanges.open_exchange(workdir_lib.exchange_url(workdir, ""))
 
 
 def queue_of(workdir):
@@ -57,7 +58,7 @@ def trained(tmp_path_factory):
     (workdir / EVALUATIONS).unlink()
     if end < 42:
       queue_of(workdir).fill()
-  workdir_lib.settle_config(workdir, config, started=True)
+  resolving.settle_config(workdir, config, started=True)
   assert queue_of(workdir).rounds() == [10, 20]
   assert store_of(workdir).get(keys.commit(10)).value == b"swept"
   return workdir, expected

@@ -6,7 +6,7 @@ import pytest
 
 from ddiloco.config import ConfigError
 from ddiloco.live.run import free_number
-from ddiloco.live.run.workdir import open_exchange
+from ddiloco.live.run.exchanges import open_exchange
 from ddiloco.protocol import keys, messages, wire
 from ddiloco.protocol.messages import Genesis, Member
 from tests.live.run.monitor_test import make_commit, make_member

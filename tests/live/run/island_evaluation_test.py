@@ -15,7 +15,8 @@ import tokenizers
 from ddiloco.config import algorithms
 from ddiloco.engine import loading
 from ddiloco.engine.records import read_record
-from ddiloco.live.run.workdir import exchange_url, open_exchange
+from ddiloco.live.run.exchanges import open_exchange
+from ddiloco.live.run.workdir import exchange_url
 from ddiloco.lm import families
 from ddiloco.lm.program import build
 from ddiloco.protocol import evaluation

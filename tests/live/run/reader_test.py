@@ -14,7 +14,7 @@ from ddiloco.engine.arrays.placing import fragment_of
 from ddiloco.engine.compute import JaxCompute
 from ddiloco.engine.ports import run_calls
 from ddiloco.live import driver
-from ddiloco.live.run import reader, workdir
+from ddiloco.live.run import exchanges, reader
 from ddiloco.protocol import keys, wire
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.sim.compute import NullCompute
@@ -157,7 +157,7 @@ def test_an_interrupt_ends_the_download_and_its_threads(connect):
 @pytest.mark.soak
 def test_load_params_names_its_round_or_a_remedy(connect, monkeypatch):
   link, log = connect(2, arrays=True), mock.Mock(spec=logging.Logger)
-  monkeypatch.setattr(workdir, "open_exchange", lambda *_: link)
+  monkeypatch.setattr(exchanges, "open_exchange", lambda *_: link)
   monkeypatch.setattr("ddiloco.api.params.logger", log)
   program, state, layout = link.compute.model[:3]
   params = ddiloco.load_params(link.url, like=program.params(state))

@@ -12,7 +12,7 @@ from ddiloco.checks.replay import history, shapes
 from ddiloco.config.types import Exit
 from ddiloco.engine.syncer.merging import FragmentRound
 from ddiloco.live import eval_queue
-from ddiloco.live.run import restore, steer
+from ddiloco.live.run import exchanges, restore, steer, stored_run
 from ddiloco.live.run import workdir as workdir_lib
 from ddiloco.live.run.status import Watch
 from ddiloco.protocol import keys, messages, numbering
@@ -49,7 +49,7 @@ CONFIG = make_config(
 
 
 def open_store(workdir):
-  return workdir_lib.open_exchange(workdir_lib.exchange_url(workdir, ""))
+  return exchanges.open_exchange(workdir_lib.exchange_url(workdir, ""))
 
 
 @pytest.fixture(scope="module")
@@ -57,7 +57,7 @@ def workdir(tmp_path_factory):
   folder = tmp_path_factory.mktemp("run")
   code = simulate(CONFIG, workdir=folder, store=open_store(folder), seed=1)
   assert code is Exit.OK
-  assert workdir_lib.read_newest(open_store(folder), CONFIG).round > 170
+  assert stored_run.read_newest(open_store(folder), CONFIG).round > 170
   return folder
 
 
@@ -69,7 +69,7 @@ def test_status_steering_and_advice_name_the_last_round(workdir):
   helm = steer.Helm(store, workdir)
   assert helm.round == 120  # `--finish` makes it the limit.
   assert helm.overview().startswith("The run is at round 120,")
-  advice = workdir_lib.if_over(store, CONFIG)
+  advice = stored_run.if_over(store, CONFIG)
   assert "at round 120 and" in advice and "stop.rounds=240." in advice
 
 
@@ -97,7 +97,7 @@ def test_a_replay_counts_rounds(workdir, tmp_path):
 def test_messages_about_damage_count_rounds(workdir, tmp_path, caplog):
   copy = shutil.copytree(workdir, tmp_path / "copy")
   store = open_store(copy)
-  ref = workdir_lib.read_newest(store, CONFIG).fragments[5]
+  ref = stored_run.read_newest(store, CONFIG).fragments[5]
   store.delete(keys.params(ref.version, 5, ref.epoch))
   with pytest.raises(ddiloco.DamagedRun, match="of round 120, the newest"):
     ddiloco.load_params(copy)

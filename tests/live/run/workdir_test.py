@@ -6,6 +6,7 @@ import re
 import pytest
 
 from ddiloco.config import ConfigError
+from ddiloco.live.run import exchanges, resolving, stored_run
 from ddiloco.live.run import workdir as workdir_lib
 from ddiloco.protocol import keys
 from ddiloco.report import workdir
@@ -25,7 +26,7 @@ def test_one_launcher_at_a_time(tmp_path):
 
 def test_the_resolved_config_is_kept_and_read_back(tmp_path):
   config = tiny_config("x", learners={"threads": 3})
-  assert workdir_lib.settle_config(tmp_path, config, started=False) == config
+  assert resolving.settle_config(tmp_path, config, started=False) == config
   assert workdir.read_config(tmp_path) == config
   stored = json.loads((tmp_path / "config.json").read_text())
   assert stored["sha256"] == config.digest
@@ -36,9 +37,9 @@ def test_learners_share_the_cores_that_a_run_started_on(tmp_path, monkeypatch):
   """Another number would change the bits of a run that goes on."""
 
   def threads(cores, count, started):
-    monkeypatch.setattr(workdir_lib, "cores", lambda: cores)
+    monkeypatch.setattr(resolving, "cores", lambda: cores)
     config = tiny_config("x", learners={"count": count})
-    settled = workdir_lib.settle_config(tmp_path, config, started=started)
+    settled = resolving.settle_config(tmp_path, config, started=started)
     assert workdir.read_config(tmp_path) == settled
     return settled.learners.threads
 
@@ -76,18 +77,18 @@ print(os.environ["XLA_FLAGS"])
 
 
 def test_another_runs_config_is_refused_and_nothing_changes(tmp_path):
-  workdir_lib.settle_config(tmp_path, tiny_config("x"), started=False)
+  resolving.settle_config(tmp_path, tiny_config("x"), started=False)
   before = contents(tmp_path)
   other = tiny_config("x", model={"width": 64})
   with pytest.raises(ConfigError, match="model.width = 64") as caught:
-    workdir_lib.settle_config(tmp_path, other, started=True)
+    resolving.settle_config(tmp_path, other, started=True)
   assert "cannot change on resume" in str(caught.value)
   assert contents(tmp_path) == before
 
 
 def test_a_run_that_never_started_binds_nobody(tmp_path):
-  workdir_lib.settle_config(tmp_path, tiny_config("typo"), started=False)
-  workdir_lib.settle_config(tmp_path, tiny_config("right"), started=False)
+  resolving.settle_config(tmp_path, tiny_config("typo"), started=False)
+  resolving.settle_config(tmp_path, tiny_config("right"), started=False)
   assert workdir.read_config(tmp_path).data.path == "right"
 
 
@@ -98,7 +99,7 @@ def test_a_damaged_config_is_named(tmp_path, text):
   path = tmp_path / "config.json"
   path.write_text(text)
   for use in (
-    lambda: workdir_lib.settle_config(tmp_path, tiny_config("x"), started=True),
+    lambda: resolving.settle_config(tmp_path, tiny_config("x"), started=True),
     lambda: workdir.read_config(tmp_path),
   ):
     with pytest.raises(ConfigError, match="config.json is damaged"):
@@ -107,13 +108,13 @@ def test_a_damaged_config_is_named(tmp_path, text):
 
 
 def test_a_run_has_started_once_its_first_commit_is_there(tmp_path):
-  exchange = workdir_lib.open_exchange(str(tmp_path / "exchange"))
-  assert not workdir_lib.has_run(exchange)
+  exchange = exchanges.open_exchange(str(tmp_path / "exchange"))
+  assert not stored_run.has_run(exchange)
   assert not (tmp_path / "exchange").exists(), "looking changes nothing"
   exchange.put(keys.lease(0), b"")
-  assert not workdir_lib.has_run(exchange)
+  assert not stored_run.has_run(exchange)
   exchange.put(keys.commit(0), b"")
-  assert workdir_lib.has_run(exchange)
+  assert stored_run.has_run(exchange)
 
 
 @pytest.mark.parametrize(
@@ -132,7 +133,7 @@ def test_a_run_is_over_by_the_ends_that_are_set_now(stop, later):
   store = Store()
   for t in range(51):
     store.commit(t)  # of 100 tokens a round
-  told = workdir_lib.if_over(store, tiny_config("x", stop=stop))
+  told = stored_run.if_over(store, tiny_config("x", stop=stop))
   assert re.findall(r"--config\.stop\.\w+=\d+", told) == later
   assert ("--config.inner.decay=10000 " in told) == bool(later)
   assert bool(told) == ("round 50 and 5,000 tokens" in told) == bool(later)
@@ -140,6 +141,6 @@ def test_a_run_is_over_by_the_ends_that_are_set_now(stop, later):
 
 def test_an_exchange_that_cannot_be_read_is_a_user_error(tmp_path):
   (tmp_path / "file").write_text("")
-  exchange = workdir_lib.open_exchange(str(tmp_path / "file"), deadline_s=1.0)
+  exchange = exchanges.open_exchange(str(tmp_path / "file"), deadline_s=1.0)
   with pytest.raises(ConfigError, match="--exchange cannot be read.*not a dir"):
-    workdir_lib.has_run(exchange)
+    stored_run.has_run(exchange)

@@ -13,7 +13,7 @@ from ddiloco.config import ConfigError
 from ddiloco.engine import startup
 from ddiloco.engine.data import record as record_lib
 from ddiloco.engine.ports import run_calls
-from ddiloco.live.run import workdir as workdir_lib
+from ddiloco.live.run import exchanges
 from ddiloco.lm import corpus
 from ddiloco.lm.data import Data
 from ddiloco.lm.program import build
@@ -36,10 +36,10 @@ class Run:
   def __init__(self, folder, **data):
     self.folder, self.text = folder, folder / "text"
     self.config = tiny_config(write_text(self.text), data=BPE | data)
-    self.key = workdir_lib.read_key(str(runs.key_file(folder)))
+    self.key = exchanges.read_key(str(runs.key_file(folder)))
 
   def exchange(self, name="exchange"):
-    return workdir_lib.open_exchange(str(self.folder / name), self.key)
+    return exchanges.open_exchange(str(self.folder / name), self.key)
 
   def process(self, host="a", exchange=None, **data):
     """A process's config, its build arguments, and its view of the run."""
