@@ -15,6 +15,9 @@ ADAPTIVE_STEP = {
 }
 # The keys of `sync` with which the guard acts on suspicion.
 STRICT_GUARD = {"outlier_factor": 20.0, "peer_factor": 3.0}
+# The key of `sync` for tests that count merges, or take a commit's number for
+# its round. All other tests keep the default warm-up.
+CONSTANT_H = {"warmup_steps": 0}
 # The step for tests of RDA and of the outer optimizers.
 SGD_STEP = {
   "merge": {"rule": "rda"},
@@ -25,20 +28,14 @@ SGD_STEP = {
 def override(
   values: Mapping[str, Any], groups: Mapping[str, Mapping[str, Any]]
 ) -> Config:
-  """The config of these values, single keys of `groups` replaced.
-
-  Tests count merges, so H is constant unless they ask for a warm-up.
-  """
-  sync, usual = values.get("sync", {}), Config().sync.warmup_steps
-  if sync.get("warmup_steps", usual) == usual and not values.get("sources"):
-    values = {**values, "sync": {**sync, "warmup_steps": 0}}
+  """The config of these values, single keys of `groups` replaced."""
   changed = {name: {**values.get(name, {}), **groups[name]} for name in groups}
   return from_dict({**values, **changed})
 
 
-def make_constant(values: Mapping[str, Any]) -> Config:
-  """The config of these values, with a constant H."""
-  return override(values, {})
+def without_warmup(values: Mapping[str, Any]) -> dict[str, Any]:
+  """These values with `CONSTANT_H`."""
+  return {**values, "sync": {**values.get("sync", {}), **CONSTANT_H}}
 
 
 def override_sgd(

@@ -9,7 +9,7 @@ import numpy as np
 import optax
 
 from ddiloco.config import Config
-from tests.configs import override
+from tests.configs import override, without_warmup
 from tests.engine.lockstep import Lockstep
 
 WORDS, WIDTH, HIDDEN, OUT = 12, 4, 6, 2
@@ -40,7 +40,7 @@ def make_config(
     "stop": {"rounds": 30, "merge_all": False},
     "live": {"checkpoint_every_steps": 0},
   }
-  return override(values, groups)
+  return override(without_warmup(values), groups)
 
 
 def free_config(learners: int = 2, *shape: int, **groups: dict) -> Config:

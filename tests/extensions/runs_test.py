@@ -15,7 +15,7 @@ from ddiloco.live.run import resolving
 from ddiloco.planning import chips, forecast, plan
 from ddiloco.planning.assumptions import Assumptions
 from experiments.flagship import config as flagship
-from tests.configs import override_sgd
+from tests.configs import CONSTANT_H, override_sgd
 from tests.engine.steering import worlds
 from tests.engine.steering.schedules_test import rates  # noqa: F401 - a fixture
 from tests.extensions.examples import INVERSE_SQRT, MEDIAN, ROW_INT8, SIGNUM
@@ -55,7 +55,7 @@ def test_a_run_with_all_four_is_steered_recovers_and_replays(tmp_path, rates):  
     write_text(tmp_path / "text"),
     learners={"count": 3},
     model={"width": 16, "hidden": 16},
-    sync={"num_fragments": 2, "interval_steps": 4},
+    sync={"num_fragments": 2, "interval_steps": 4} | CONSTANT_H,
     syncer={"shards": 2},
     inner=inner | {"clock": "round", "warmup": 4, "learning_rate": 0.01},
     stop={"rounds": 52},

@@ -15,7 +15,7 @@ from ddiloco.engine.ports import run_calls
 from ddiloco.engine.records import read_params
 from ddiloco.sim.faults import FaultRunner
 from ddiloco.sim.world import World
-from tests.configs import override
+from tests.configs import override, without_warmup
 from tests.engine.steering import worlds
 
 MODULE = "tests.protocol.counting"
@@ -128,7 +128,7 @@ def make_config(**groups):
     "live": {"checkpoint_every_steps": 0},
     "sim": SLOW,
   }
-  return override(values, groups)
+  return override(without_warmup(values), groups)
 
 
 def begin(config, script="", restored=None):

@@ -6,7 +6,7 @@ from ddiloco.config.types import SECOND_NS
 from ddiloco.protocol import rounds as rounds_lib
 from ddiloco.sim.exchange import Weather
 from experiments._networks import cells
-from tests.configs import override
+from tests.configs import override, without_warmup
 
 STEP_TOKENS = 8 * 64  # of a learner without arrays
 
@@ -19,7 +19,7 @@ def make_config(request_s=0.1, step_s=0.1, **groups):
     "live": {"checkpoint_every_steps": 0},
     "sim": {"delay_s": request_s / 2, "step_s": step_s},
   }
-  return override(values, groups)
+  return override(without_warmup(values), groups)
 
 
 def set_request_time(world, request_s):

@@ -6,14 +6,14 @@ import numpy as np
 import pytest
 
 from ddiloco.checks.replay import history
-from ddiloco.config import ConfigError
+from ddiloco.config import ConfigError, from_dict
 from ddiloco.live.run import steer
 from ddiloco.protocol.guard import conduct
 from ddiloco.protocol.learner import DISMISSED
 from ddiloco.protocol.learner_types import StepDone
 from ddiloco.protocol.rules import Stop
 from ddiloco.protocol.syncer_types import AnswerSeen, Merge
-from tests.configs import make_constant
+from tests.configs import CONSTANT_H
 from tests.engine.steering import worlds
 from tests.sim import runs
 from tests.sim.small import make_config
@@ -91,10 +91,10 @@ def test_updates_report_their_loss_and_compression_error(tmp_path):
 
 
 def begin(script=""):
-  sync = {"num_fragments": 4, "interval_steps": 4}
+  sync = {"num_fragments": 4, "interval_steps": 4} | CONSTANT_H
   recovery = {"checkpoint_rounds_max": 0, "donors_max": 1}
   groups = {"sync": sync, "recovery": recovery, "stop": {"rounds": 200}}
-  return worlds.begin(make_constant(groups), script)
+  return worlds.begin(from_dict(groups), script)
 
 
 def request(world, t, **learners):

@@ -6,10 +6,11 @@ import re
 
 import pytest
 
+from ddiloco.config import from_dict
 from ddiloco.config.faults import KINDS
 from ddiloco.config.types import Refusal
 from ddiloco.protocol.syncer_types import Committed
-from tests.configs import STRICT_GUARD, make_constant
+from tests.configs import CONSTANT_H, STRICT_GUARD
 from tests.sim import worlds
 
 
@@ -20,13 +21,13 @@ def play(script, **groups):
     "sync": {"num_fragments": 4, "interval_steps": 4, "quorum_min": 1},
     "live": {"store_deadline_s": 1.0, "heartbeat_s": 0.5},
   }
-  return worlds.play(make_constant(values | groups), script, seed=1)
+  return worlds.play(from_dict(values | groups), script, seed=1)
 
 
 def test_a_bad_answer_is_refused_by_its_cause():
   # All are needed, so no round closes before the bad answer is there.
   sync = {"num_fragments": 4, "interval_steps": 4, "quorum_min": 3}
-  sync |= STRICT_GUARD
+  sync |= STRICT_GUARD | CONSTANT_H
   world, _ = play(
     "at 2s nan learner 1; at 3s layout learner 1;"
     "at 4s outlier learner 1 by 900x; at 5s outdated learner 1",
@@ -94,7 +95,7 @@ def syncers_far_away(script, rounds, seed=1):
   stop = {"rounds": rounds, "merge_all": False}
   sync = {"keep_progress": False}  # Every step is then a round.
   values = {"stop": stop, "sim": {"delay_s": 0.02}, "sync": sync}
-  world, _ = worlds.play(make_constant(values), script, seed=seed)
+  world, _ = worlds.play(from_dict(values), script, seed=seed)
   return [life.log for life in world.lives if life.who == "syncer"]
 
 

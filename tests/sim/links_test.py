@@ -6,6 +6,7 @@ import json
 import pytest
 
 from ddiloco.checks.swarm.draws import draw
+from ddiloco.config import from_dict
 from ddiloco.config.types import SECOND_NS
 from ddiloco.engine import sizes as sizes_lib
 from ddiloco.engine.compute import JaxCompute
@@ -20,7 +21,6 @@ from ddiloco.sim.null_arrays import STATE
 from ddiloco.sim.world import World
 from ddiloco.store import bulk, scheduler
 from ddiloco.store.interface import ExchangeError
-from tests.configs import make_constant
 from tests.sim import runs, scenarios, small
 
 GB = 10**9
@@ -39,7 +39,7 @@ ANSWER = keys.answer_header(2, 0, 1, 1)
 
 def make_config(**sim):
   """Two fragments, and links of 1 GB/s."""
-  return make_constant(
+  return from_dict(
     {
       "stop": {"rounds": 1000},
       "learners": {"count": 2},
@@ -208,7 +208,7 @@ def test_a_peers_state_travels_in_as_many_parts_as_a_real_one():
 
 
 def test_nothing_is_charged_by_default_and_some_seeds_are():
-  config = make_constant({"stop": {"rounds": 1}})
+  config = from_dict({"stop": {"rounds": 1}})
   assert World(config, NullCompute(config), seed=0).exchange.network is None
   plans = [draw(seed) for seed in range(20)]
   charged = [plan for plan in plans if any(plan.config.sim.link_gbps)]

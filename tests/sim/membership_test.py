@@ -2,9 +2,10 @@
 
 import pytest
 
+from ddiloco.config import from_dict
 from ddiloco.protocol.learner_types import CommitSeen, Joined, StepDone
 from ddiloco.sim.world import SYNCER
-from tests.configs import make_constant
+from tests.configs import CONSTANT_H
 from tests.sim import worlds
 
 ALL, INTERVAL = 8, 6
@@ -15,11 +16,11 @@ def make_world(rounds, count, interval, seed=3, **sim):
   groups = {
     "stop": {"rounds": rounds},
     "learners": {"count": count},
-    "sync": sync | {"quorum_min": 2 if count == ALL else 1},
+    "sync": sync | CONSTANT_H | {"quorum_min": 2 if count == ALL else 1},
     "codec": {"down": "none"},
     "sim": sim,
   }
-  return worlds.make_world(make_constant(groups), seed)
+  return worlds.make_world(from_dict(groups), seed)
 
 
 def start(world, *learners):

@@ -11,7 +11,7 @@ from ddiloco.live.driver import Pace
 from ddiloco.protocol import keys
 from ddiloco.sim.faults import FaultRunner
 from ddiloco.sim.process import Process
-from tests.configs import override
+from tests.configs import override, without_warmup
 from tests.sim import reading, worlds
 
 _FOUR_LEARNERS = {
@@ -67,7 +67,7 @@ def begin(request, monkeypatch):
     monkeypatch.setattr(Process, "_await", poll)
 
   def start(**groups):
-    config = override(override({}, _FOUR_LEARNERS).to_dict(), groups)
+    config = override(without_warmup(_FOUR_LEARNERS), groups)
     world = worlds.make_world(config)
     world.standbys = 1
     FaultRunner(world, ()).start_everybody()

@@ -12,7 +12,7 @@ from ddiloco.sim.compute import NullCompute
 from ddiloco.sim.measures import Measures, Meter
 from ddiloco.sim.world import SYNCER, World
 from experiments.flagship import config as flagship_config
-from tests.configs import override_sgd
+from tests.configs import override_sgd, without_warmup
 
 VICTIM = "learner-1"
 _PATIENCE_COPIES = 6  # until a phase counts as never ending
@@ -42,7 +42,7 @@ def flagship(**groups) -> Config:
   values = flagship_config.get_config().to_dict()
   groups["sim"] = LINKS | groups.get("sim", {})
   groups.setdefault("stop", {"rounds": 10**6, "tokens": 0})
-  return override_sgd(values, groups)
+  return override_sgd(without_warmup(values), groups)
 
 
 def play(config: Config, *, seed: int = 0, ages=(7,)) -> Outcome:

@@ -2,14 +2,14 @@
 
 import pytest
 
+from ddiloco.config import from_dict
 from ddiloco.protocol import keys
 from ddiloco.protocol.invariants import InvariantError
-from tests.configs import make_constant
 from tests.sim.worlds import begin, finish
 
 
 def make_world(rounds=40, learners=3, slower=1.3, **groups):
-  config = make_constant(
+  config = from_dict(
     {
       "stop": {"rounds": rounds},
       "learners": {"count": learners, "slowdown": (1.0, slower)},

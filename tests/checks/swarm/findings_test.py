@@ -7,20 +7,20 @@ import pytest
 from ddiloco.checks.swarm import running
 from ddiloco.checks.swarm.stand_ins import METRICS, SwarmCompute
 from ddiloco.checks.swarm.steering import Operator
+from ddiloco.config import from_dict
 from ddiloco.protocol import keys
 from ddiloco.protocol.guard import conduct
 from ddiloco.protocol.learner import DISMISSED
 from ddiloco.protocol.learner_types import Encode
 from ddiloco.sim.world import World
 from tests.checks.swarm.plans import leave_out
-from tests.configs import make_constant
 from tests.engine.steering import worlds
 
 
 def test_a_learner_takes_no_step_after_its_final_update():
   """With any anchor allowed, it used to finish before its last downloads."""
   sync = {"num_fragments": 6, "interval_steps": 6, "anchor": "any"}
-  config = make_constant(
+  config = from_dict(
     {"sync": sync, "stop": {"tokens": 30_000}, "sim": {"distance_s": (0.06,)}}
   )
   world = worlds.begin(config)
@@ -35,7 +35,7 @@ def begin(count, metrics=METRICS, factor=1000.0, **groups):
   """A world whose updates have norms, and its compute."""
   sync = {"num_fragments": 4, "interval_steps": 4}
   values = {"learners": {"count": count}, "sync": sync, "stop": {"rounds": 100}}
-  config = make_constant(values | groups)
+  config = from_dict(values | groups)
   options = {"samples": 0, "metrics": metrics, "factor": factor}
   compute = SwarmCompute(config, random.Random(0), **options)
   world = World(config, compute, seed=0, logs=True)
@@ -62,7 +62,7 @@ def test_a_learner_without_peers_is_dismissed_and_drops_its_checkpoint():
 def test_a_syncer_that_returns_reads_only_the_newest_attempts():
   """It used to read all at once, however many had been sent meanwhile."""
   sync = {"num_fragments": 4, "interval_steps": 4}
-  config = make_constant({"sync": sync, "stop": {"rounds": 12}})
+  config = from_dict({"sync": sync, "stop": {"rounds": 12}})
   world = worlds.begin(config, "at round 4 kill syncer for 30s")
   piled, jobs = [0], [0]
 

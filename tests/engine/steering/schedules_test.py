@@ -7,7 +7,7 @@ from ddiloco.config import ConfigError
 from ddiloco.live.run import restore
 from ddiloco.lm import optimizer
 from ddiloco.lm.program import LanguageModel, build
-from tests.configs import override
+from tests.configs import CONSTANT_H, override
 from tests.engine.steering import worlds
 from tests.lm.tiny import count_compilations, tiny_config, write_text
 from tests.sim import runs
@@ -100,7 +100,7 @@ def assert_cooldown(rates, first, start, end):
 def test_a_run_is_extended_and_a_branch_is_cooled_down(tmp_path, rates):
   config = tiny_config(
     write_text(tmp_path / "text"),
-    sync={"num_fragments": 2, "interval_steps": 4},
+    sync={"num_fragments": 2, "interval_steps": 4} | CONSTANT_H,
     inner=WSD | {"clock": "round", "warmup": 2, "decay": 40, "cooldown": 10},
     snapshot={"every_rounds": 30},
     stop={"rounds": 40},

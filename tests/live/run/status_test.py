@@ -15,7 +15,7 @@ from ddiloco.protocol.messages import Conduct, Health, Lease
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.rules import StopRequested
 from ddiloco.report.workdir import EVALUATIONS, append_line
-from tests.configs import override
+from tests.configs import CONSTANT_H, override
 from tests.engine.syncer.load_test import Machine
 from tests.sim import worlds
 
@@ -239,8 +239,10 @@ def test_a_learner_that_catches_up_is_not_named(run):
 
 
 def test_a_learner_that_is_behind_within_one_long_step_is_not_named(
-  run, monkeypatch
+  monkeypatch,
 ):
+  run = Run(monkeypatch, sync=CONSTANT_H)
+  run.wait(20)
   worlds.stop_following(monkeypatch, run.world.committed)
   run.delays_ns = {"learner-1": FOREVER_NS}
   run.wait(30)
