@@ -415,7 +415,7 @@ class LanguageModel:
   @property
   def cacheable_model(self) -> ModelConfig | None:
     """The model, if samples of it should use a key-value cache."""
-    model = self._config.model
+    model = self._step_config.model
     size = sum(leaf.size for leaf in jax.tree.leaves(self.abstract_params()))
     if (
       type(self).logits is not LanguageModel.logits  # in a subclass
@@ -439,10 +439,12 @@ class LanguageModel:
       released = {}
     return max(origin.count_positions(released), self.sequence_length)
 
-  def open_decoder(self, params: dict[str, Any]) -> Decoder:
-    """The Flax module with these parameters."""
+  def open_decoder(
+    self, params: dict[str, Any], model: ModelConfig | None = None
+  ) -> Decoder:
+    """The Flax module with these parameters, by default as a step has it."""
     graph, _ = abstract_decoder(
-      self._step_config.model,
+      model or self._step_config.model,
       vocab_size(self._config.data),
       self.mesh,
       mask_padding=_masks_padding(self._config),

@@ -11,9 +11,11 @@ Shape letters are those of `ddiloco.lm.model`, and S: the positions that the
 cache holds.
 
 A model sees at most `max_position_embeddings` tokens, and a warning reports any
-cut. With `model.scan_layers`, a CPU holds a second copy of the layers.
+cut. With the cache, a CPU computes in float32 whatever the model's data type,
+and with `model.scan_layers` it holds a second copy of the layers.
 """
 
+import dataclasses
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol, TextIO, runtime_checkable
@@ -148,7 +150,7 @@ Params = Any  # nested dicts of arrays
 # Keys and values, both [B, K, S, H], for each layer that has its own.
 Cache = list[tuple[jax.Array, jax.Array]]
 Layers = Sequence[Sequence[jax.Array]]  # the arrays of each layer's block
-OpenDecoder = Callable[[Params], model.Decoder]
+OpenDecoder = Callable[[Params, ModelConfig], model.Decoder]
 
 _CHUNK = 32  # positions of a prompt that are read at once
 
@@ -250,9 +252,15 @@ class CachedDrawer:
     readable: jax.sharding.Sharding | None,
   ) -> None:
     """Drawn tokens are placed as `readable` says."""
+    if jax.default_backend() == "cpu":
+      # For bfloat16, a CPU would convert all weights for every token, which
+      # takes several times as long as using them.
+      config = dataclasses.replace(
+        config, compute_dtype="float32", fused_attention=False
+      )
     self._config = config
     self._layers: Layers = ()
-    self._unstack = jax.jit(lambda params: _unstack(open_decoder(params)))
+    self._unstack = jax.jit(lambda x: _unstack(open_decoder(x, config)))
     self._cache: Cache = []
     self._known = np.zeros(0, np.int32)  # positions in each row's cache
 
@@ -266,7 +274,7 @@ class CachedDrawer:
       temperature: jax.Array,
       key: jax.Array,
     ) -> tuple[jax.Array, Cache]:
-      decoder = open_decoder(params)
+      decoder = open_decoder(params, config)
       positions_BxL = first_B[:, None] + jnp.arange(tokens_BxL.shape[1])[None]
       x_BxLxD, cache = extend_cache(
         decoder, cache, tokens_BxL, positions_BxL, layers

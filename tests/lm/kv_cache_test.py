@@ -76,6 +76,25 @@ def test_the_same_seed_gives_the_same_texts(path, mesh, monkeypatch):
   assert sample() == (True, expected)
 
 
+@pytest.mark.slow
+def test_a_cpu_samples_from_a_bfloat16_model_in_float32(path, monkeypatch):
+  monkeypatch.setattr(program_lib, "_CACHE_WORK_MIN", 0)
+  draw_from, logits = sampling.draw_from, []
+
+  def record(x, *others):
+    jax.debug.callback(logits.append, x)
+    return draw_from(x, *others)
+
+  monkeypatch.setattr(sampling, "draw_from", record)
+  for model in {}, {"compute_dtype": "bfloat16", "fused_attention": True}:
+    program = program_lib.build(tiny_config(path, model=model), None)
+    program.sample(program.params(program.init()), ["Do"], tokens=1)
+  jax.effects_barrier()
+  exact, of_bfloat16 = logits
+  assert np.ptp(exact) > 0
+  np.testing.assert_array_equal(of_bfloat16, exact)
+
+
 def test_experts_with_a_capacity_get_no_cache(path, monkeypatch):
   monkeypatch.setattr(program_lib, "_CACHE_WORK_MIN", 0)
   for factor, cached in ((None, True), (1.25, False)):
