@@ -40,12 +40,12 @@ _BF16_BITS = 16  # of a gradient's number between data-parallel sites
 _HOURS = 24 * 90  # of failures: an island of 64 chips fails every few days
 _SEEDS = range(10)
 # What a core takes for each value of an answer, and for each parameter of the
-# outer step. With four answers that is 11.5 ns a parameter.
-VALUE_NS, STEP_NS = 1.0, 7.5
-WEIGHING_NS = 1.8  # more for each value, to weigh it by its gradient's size
+# outer step. With four answers that is 17 ns a parameter.
+VALUE_NS, STEP_NS = 1.5, 11.0
+WEIGHING_NS = 2.6  # more for each value, to weigh it by its gradient's size
 # The spectral step copies each value of a matrix, and multiplies blocks.
 # experiments.perf.cores measures a whole round, which includes all five costs.
-_SPECTRAL_COPY_NS, _SPECTRAL_FLOP_NS = 2.9, 0.02
+_SPECTRAL_COPY_NS, _SPECTRAL_FLOP_NS = 4.3, 0.029
 _TOTAL_WITHIN = 1.5  # of the config's, for batches that fit the meshes
 # A host needs about this long to launch a step and to follow the protocol.
 SHORTEST_STEP_S = 0.01

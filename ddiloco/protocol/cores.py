@@ -19,7 +19,7 @@ from ddiloco.protocol import throttle, timing
 from ddiloco.protocol.messages import Lease, Timing
 from ddiloco.protocol.rules import Rules
 
-SERIAL_SHARE = 0.12  # of a large fragment's round; see experiments.perf.cores
+SERIAL_SHARE = 0.101  # of a large fragment's round; see experiments.perf.cores
 CORES_MAX = 64  # More would speed such a round up by at most a tenth.
 _EXPLAINED_SHARE = 0.5  # of a throttled global step
 _SCALING_FROM_CORES = 1.75  # With fewer, a round's speed-up is mostly noise.

@@ -19,9 +19,9 @@ wall time = CPU time x (s + (1 - s) / n). Any time in which a core is idle or
 runs another process counts as serial, so the machine must be otherwise idle.
 The benchmark needs Linux, at least two cores and 10 GB of memory.
 
-The planner assumes the published round, which ran with JAX 0.10.2. With JAX
-0.12.2, this release took 31.4 ns for each parameter on another EPYC, with the
-same serial share. The last release was no faster there.
+The planner assumes the published round. It is the slowest of three runs on
+shared EPYCs, which took 31 to 40 ns for each parameter, with serial shares of
+10% to 15%.
 """
 
 import contextlib

@@ -86,7 +86,7 @@ def test_the_syncers_needs(base, momentum, shards, per_parameter, stored):
   written = STEP_BYTES + stored * MODEL_BYTES / 8
   assert load.out_gbps == near(written * gbit_per_byte)
   assert load.memory_bytes == near(per_parameter * PARAMETERS / shards)
-  assert load.cores == near(11.5e-9 * PARAMETERS / INTERVAL_S / shards)
+  assert load.cores == near(17e-9 * PARAMETERS / INTERVAL_S / shards)
 
 
 @pytest.mark.parametrize("assumed", [{"syncer_gbps": 0.8}, {"syncer_cores": 1}])

@@ -52,7 +52,7 @@ def test_one_fragment_may_take_most_of_an_interval():
 @pytest.mark.parametrize(
   "changes, lowest",
   [
-    ({"usual_ns": 10 * MS}, 75),  # The serial share alone takes longer.
+    ({"usual_ns": 10 * MS}, 64),  # The serial share alone takes longer.
     ({"serial_ns": 210 * MS}, 80),  # Small fragments use one thread.
     ({"cores": 32.0, "merge_ns": 140 * MS}, 53),  # Its cores have not helped.
     ({"cpu_ns": 20 * MS}, 76),  # It swaps, for example.
