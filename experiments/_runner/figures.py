@@ -189,16 +189,16 @@ def _group(
   ] or [("Part", [name]) for name in names]
   parts: dict[str, list[list[str]]] = {}
   for item, bundle in bundles:
+    if not set(bundle) <= set(names):  # One curve alone compares nothing.
+      continue
     own = parts.setdefault(item, [[]])
-    wanted = [x for x in bundle if x in names]
-    if len({*own[-1], *wanted}) > svg_charts.LINES_MAX:
+    if len({*own[-1], *bundle}) > svg_charts.LINES_MAX:
       own.append([])
-    own[-1] += [x for x in wanted if x not in own[-1]]
+    own[-1] += [x for x in bundle if x not in own[-1]]
   return {
     f"{item} {i}" if len(own) > 1 else item: part
     for item, own in parts.items()
     for i, part in enumerate(own, 1)
-    if part
   }
 
 

@@ -631,7 +631,9 @@ def _usage_problem(names: list[str]) -> str:
         "runs those of the paper. The name of a study's file ends in .py."
       )
     is_shipped = not study_file.is_path(name)
-    has_quick = name == listing.PAPER or (is_shipped and items.accepts_quick(name))
+    has_quick = name == listing.PAPER or (
+      is_shipped and items.accepts_quick(name)
+    )
     if QUICK.value and not has_quick:
       return (
         "--quick is for `paper` and its studies. Shorten this one with "

@@ -32,8 +32,11 @@ arrives five steps after its update, and the commits keep H at 12 or more.
 The eight longest runs are published with three seeds. The runs of the defaults,
 the short runs and the smaller jobs have seeds 52 to 54, because the adaptive
 step and the warm-up were tuned on 50 and 51. The tuning of the warm-up also
-used seed 52, and that of `asym2` used seed 53. The run "2 bits" took its scales
-from each block's largest magnitude, whereas today's int2 fits them.
+used seed 52, and that of `asym2` used seed 53.
+
+Most runs of the paper's method and of data-parallel training are from an
+earlier release, whose stricter guard never acted in them. Today's code repeats
+seed 50 of each within 0.1%.
 """
 
 import dataclasses

@@ -50,6 +50,17 @@ def test_an_effect_has_its_interval_and_its_seeds(tmp_path):
   assert rows[0]["finding"] == "The paper's loss rises by 32%."
 
 
+def test_no_figure_shows_a_run_whose_baseline_has_no_curve():
+  results = with_curves(catalogue.published("ablations"))
+  for run in results["runs"]:
+    if run["labels"] == {"run": "base"}:
+      del run["curve"]
+  sections = figures.plan("ablations", ablations.STUDY, results)
+  files = {name for section in sections for name in section.pictures}
+  assert "ablations.table-5.tokens.svg" in files
+  assert "ablations.table-10.tokens.svg" not in files
+
+
 def test_one_run_alone_gets_its_losses_and_its_curves(tmp_path):
   pages.write("ablations", with_curves(make_results()), tmp_path)
   assert [x["loss"] for x in read_csv(tmp_path / "ablations.csv")] == [

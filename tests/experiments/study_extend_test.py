@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 RELEASE = """
 import pathlib, ddiloco
 ddiloco.__version__ = {version!r}
-from ddiloco._experiments._runner import catalogue
+from ddiloco._experiments._runner import catalogue, run_flags
 from ddiloco._experiments import study
 from ddiloco._experiments._runner.paper import index
 from ddiloco._experiments.studies import precision
