@@ -55,6 +55,7 @@ def has_run(exchange: SealedExchange) -> bool:
 def read_start(exchange: SealedExchange) -> tuple[Commit, Config]:
   """A run's first commit, and the config it was started with; `ConfigError`."""
   first = read_first(exchange, exchange.url)
+  assert first.genesis is not None
   return first, migrate.parse_stored(first.genesis.config)
 
 
@@ -71,6 +72,7 @@ def config_of_run(workdir: pathlib.Path, exchange: SealedExchange) -> Config:
 def launched_config(exchange: SealedExchange) -> Config:
   """The config of a run's start, with the schedules of its last resume."""
   first, config = read_start(exchange)
+  assert first.genesis is not None
   changes = course.of(read_newest(exchange, config) or first).changes
   launched = course.launched(first.genesis, changes)
   return steerable.with_values(config, launched)
@@ -94,6 +96,7 @@ def request_changes(exchange: SealedExchange, config: Config) -> list[str]:
   if (lease and lease.pid) or (newest := read_newest(exchange, config)) is None:
     return []
   first, started = read_start(exchange)
+  assert first.genesis is not None
   config_lib.check_resumable(started, config)
   job = steering.resume(config, first.genesis, newest, uuid.uuid4().hex)
   return steering.overridden(config, run_calls(job, exchange))
