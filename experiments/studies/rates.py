@@ -9,7 +9,7 @@ the rate rises with the batch. The rule was not tuned on this seed.
 
 Findings:
 
-At best narrowly. At each width, twice [the derived
+It is near that limit. At each width, twice [the derived
 rate](../../docs/how-to/settings.md#the-learning-rate) is the best of five, and
 the derived rate ends 0.3% to 0.7% above it. Half of it costs about 5%. At
 width 64, four times the rate is level with the derived one, so that claim fails
