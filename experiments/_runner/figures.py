@@ -231,7 +231,8 @@ def _plan_curves(
       f"{stem}.tokens.svg": functools.partial(_draw_over_tokens, lines),
       f"{stem}.time.svg": functools.partial(_draw_over_time, lines),
     }
-    yield Section(f"{title and f'{title}. '}{caption}".strip(), pictures, data)
+    shown = re.sub(r"^(ddiloco|Also)\b.*", "Further comparisons", title)
+    yield Section(f"{shown and f'{shown}. '}{caption}".strip(), pictures, data)
     caption, data = "", {}
 
 

@@ -210,7 +210,8 @@ def page(name: str, results: Results) -> str:
   settings = "" if is_published else tables.write_settings(study, results)
   return (
     f"# {title}\n\n{_reference(name, study)}\n{text}"
-    f"    {_command(study, results)}\n\n{failed}"
+    # Directly after a list, Markdown would not show the command as code.
+    f"Repeat this with:\n\n    {_command(study, results)}\n\n{failed}"
     f"{figures.show(sections)}{claims}{_seeds_note(results)} "
     f"([raw results]({urllib.parse.quote(short)}.json)).\n"
     f"{corpora.describe_repeats(results)}"

@@ -222,7 +222,7 @@ def test_displayed_names_are_of_the_grid_and_keep_runs_apart(name):
 def test_a_page_shows_plain_names_and_names_the_paper():
   page = pages.page("participation", catalogue.published("participation"))
   assert "of the [Decoupled DiLoCo paper]" in page
-  assert "    ddiloco study participation --output=" in page
+  assert ":\n\n    ddiloco study participation --output=" in page
   assert "| 3 equal learners |" in page and "| 3 equal |" not in page
 
 
