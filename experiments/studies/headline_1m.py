@@ -28,8 +28,8 @@ the time of a job that restarts too. On equal tokens, they end 0.5% above
 data-parallel training, which is within the noise. So is their lead over an
 elastic job. [Muon](ablations.md) is a stronger baseline for a smaller model.
 
-The restarting job's first seed confirms the loss of "data-parallel" within
-0.04%. The elastic job's runs have no such confirmation.
+Today's code repeats the first seeds of "data-parallel" and of the elastic job
+within 0.04%.
 """
 
 from ..study import Study
