@@ -53,8 +53,9 @@ def compared(request, keeps):
     page_s=0.0,
     start_s=0.0,
   )
-  # The planner takes the mean age, which is 3.5 versions.
-  outcome = scenarios.play(config, ages=(1, 6))
+  # The planner takes the mean age, which is 3.5 versions. A simulated merge's
+  # time varies by half, so the mean of two take-overs would vary by a tenth.
+  outcome = scenarios.play(config, ages=(1, 2, 3, 4, 5, 6))
   # The simulator measures a take-over from the claim on.
   claim_steps = forecast.Run(setting).claim_s() / setting.step_s
   measured = forecast.Prediction(

@@ -243,6 +243,7 @@ def test_the_papers_settings_agree_with_the_engine(tmp_path):
     "codec.up": "bf16",
     "codec.down": "none",
     "codec.error_feedback": False,
+    "codec.warmup_merges": Config().codec.warmup_merges,
     "sync.keep_progress": False,
   }
   engine = Engine(tmp_path, **RDA, **paper)
