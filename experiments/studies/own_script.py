@@ -26,23 +26,19 @@ are the same `Trainer` alone and with twice the batch.
 Findings:
 
 **With IID data, none of the 33 scripts with several learners ends more than
-0.2% worse than alone.** The median is 9% better. A share of the gain is no
+0.2% worse than alone.** The median is 7% better. A share of the gain is no
 share of the machines; [the ablations](ablations.md#machines) count those.
 
-**With non-IID data, 42 scripts end 3.8% above data-parallel training on
-average**, which misses the bound of 3%. They are 6% better than alone on
-average, but eight are over 2% worse, by up to 19%. The two worst have two
-learners, one of which restarts. Most other large gaps have slow requests.
+**With non-IID data, 42 scripts end 7.2% above data-parallel training on
+average**, which misses the bound of 3%. The median is 2.0%. One script with an
+unstable GRPO loss ends 126% above, and without it the mean is 4.3%. The scripts
+are 5% better than alone on average, but 13 are over 2% worse, by up to 13%.
 
-A lone simulated learner ends within 0.02% of its script, and a live one returns
+A lone simulated learner ends within 0.1% of its script, and a live one returns
 [its script's own bits](../../docs/reference/join.md). Avoid a learning rate
 that is barely stable, because the outer step can turn it into a loss spike.
-With LoRA, the learners end 0.7% below the `Trainer` alone, and 0.3% below the
+With LoRA, the learners end 0.6% below the `Trainer` alone, and 0.2% below the
 one with twice the batch.
-
-These runs had int4 throughout and the strict guard. Seven scripts are long
-enough to reach today's two bits, and two of them, with an unstable GRPO loss,
-spike under today's defaults. They end 7% and 291% above their published losses.
 """
 
 from ..study import Study
