@@ -58,11 +58,7 @@ def test_a_learner_whose_disk_is_full(commands, tmp_path):
 def test_a_config_file_that_needs_the_hub(proxy, commands, tmp_path):
   injected = proxy.inject(BUSY)
   environment = processes.environment(
-    HF_ENDPOINT=f"http://127.0.0.1:{proxy.port}",
-    HF_HOME=str(tmp_path / "hub"),
-    HF_HUB_OFFLINE="0",
-    HF_HUB_DISABLE_TELEMETRY="1",
-    HF_HUB_DISABLE_IMPLICIT_TOKEN="1",
+    HF_HOME=str(tmp_path / "hub"), **processes.mock_hub_variables(proxy.port)
   )
   flags = "--config=finetune:owner/tiny", f"--workdir={tmp_path}/run"
   learner = commands.start("learner", *flags, workdir=tmp_path, env=environment)

@@ -47,6 +47,18 @@ def environment(**changes: str) -> dict[str, str]:
   return kept | changes
 
 
+def mock_hub_variables(port: int) -> dict[str, str]:
+  """The variables that make a process use a Hugging Face hub on loopback."""
+  return {
+    "HF_ENDPOINT": f"http://127.0.0.1:{port}",
+    "HF_HUB_OFFLINE": "0",
+    "HF_HUB_DISABLE_TELEMETRY": "1",
+    "HF_HUB_DISABLE_IMPLICIT_TOKEN": "1",
+    # A timeout that is set for another endpoint may be too large for a socket.
+    "HF_HUB_ETAG_TIMEOUT": "10",
+  }
+
+
 def run_flags(workdir: pathlib.Path, **config: Any) -> list[str]:
   """The flags of a tiny run; `stop_rounds=9` is `--config.stop.rounds=9`."""
   changed = {"data_path": text()} | config

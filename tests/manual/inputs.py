@@ -121,8 +121,7 @@ def serve_hub(session, name="HuggingFaceTB/SmolLM2-135M-Instruct"):
   chats.write_model(hub.root / name / hub.main)
   threading.Thread(target=hub.serve_forever, daemon=True).start()
   session.cleanup.callback(hub.shutdown)
-  session.variables["HF_ENDPOINT"] = f"http://127.0.0.1:{hub.server_port}"
-  session.variables["HF_HUB_OFFLINE"] = "0"
+  session.variables |= processes.mock_hub_variables(hub.server_port)
 
 
 def write_gemma(session):
