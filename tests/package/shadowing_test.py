@@ -113,6 +113,16 @@ def test_a_configs_module_is_the_users_only_by_its_full_name(
   assert python(tmp_path, "-c", code, path=package_only) == f"{found}\n"
 
 
+def test_loading_the_studies_runs_none_of_the_users_modules(tmp_path):
+  """A run of one study loads all of them, to find the claims about it."""
+  write(tmp_path, {"experiments.py": HOSTILE})
+  load = """
+from ddiloco._experiments._runner import catalogue
+print(len([catalogue.load(name) for name in catalogue.names()]))
+"""
+  assert int(python(tmp_path, "-c", PREPARE + load)) > 1
+
+
 def test_a_child_elsewhere_finds_the_launchers_modules(tmp_path, monkeypatch):
   """As on a Ray node, whose current directory is not the launcher's."""
   write(tmp_path, {"home/launch.py": "print('mine')", "node/other.txt": ""})

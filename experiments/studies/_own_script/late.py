@@ -9,7 +9,8 @@ from unittest import mock
 from msgspec.structs import replace
 
 from ddiloco.engine.ports import Job, Pause
-from experiments.studies._own_script import arms
+
+from . import arms
 
 if TYPE_CHECKING:
   from ddiloco.engine.actor import Work
