@@ -201,7 +201,7 @@ test-lowest: $(RUNTIME_STAMP)
 	"$(VENV)/lowest/bin/python" -m pip install --quiet --no-compile \
 	  --constraint "$(VENV)/lowest.lock" \
 	  --editable '.[gcs,parquet,safetensors]' hypothesis pytest pytest-xdist \
-	  flask flask-cors 'moto[s3]'
+	  flask flask-cors gcp-storage-emulator 'moto[s3]'
 	"$(VENV)/lowest/bin/python" -m pip check
 	"$(VENV)/lowest/bin/python" -m pytest -n 2 $(BY_FILE) -m "not soak" \
 	  -W default $(LOWEST_TESTS) $(ARGS)
